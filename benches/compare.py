@@ -5,13 +5,13 @@
 
 It builds this server and the load generator optimised, and takes about half an hour on an idle machine. With parts of
 workload names after the path, or `2m` or `always`, it runs only those and prints their rows instead of writing the files.
+A name followed by ` defaults` selects its row of that table alone.
 """
 
 import argparse
 import dataclasses
 import datetime
 import html
-import json
 import math
 import os
 import pathlib
@@ -44,6 +44,11 @@ JETSTREAM = [
     ("R3 key-value get", "r3", "jsget replicas=3 msgs=48000"),
     ("MQTT, QoS 1, one at a time", "mqtt", "mqtt qos=1 inflight=1 msgs=3000"),
 ]  # fmt: skip
+DEFAULTS_ONLY = [
+    ("R3 at max_bytes of 16 MiB, 1 KiB", "r3", f"jspub replicas=3 size=1024 max_bytes={16 << 20} msgs=48000"),
+    ("R1 replace objects of 200 KiB", "r1", f"jsobjects conns=4 size={200 << 10} msgs=500"),
+    ("R3 replace objects of 200 KiB", "r3", f"jsobjects replicas=3 conns=4 size={200 << 10} msgs=200"),
+]
 GROUPS = [
     ("Core messaging", "", [
         ("publish, no subscriber", "core", "pubsub subs=0 msgs=10000000"),
@@ -60,7 +65,7 @@ GROUPS = [
         ("over a leafnode", "leafnode", "pubsub msgs=3000000 to={remote}"),
         ("MQTT, QoS 0", "mqtt", "mqtt msgs=2000000"),
     ]),
-    ("JetStream with defaults: only this server syncs before it acknowledges", "", JETSTREAM),
+    ("JetStream with defaults: only this server syncs before it acknowledges", "", JETSTREAM + DEFAULTS_ONLY),
     (f"JetStream with {LAZY} on both, which is Go's default", LAZY, JETSTREAM),
     ("JetStream with sync_interval: always on both", ALWAYS, [
         ("R1 publish, one at a time", "r1", "jspub inflight=1 msgs=4000"),
@@ -78,7 +83,7 @@ GROUPS = [
 IDLE_CONNECTIONS = 900
 
 # Each workload: name, layout, arguments, and whether syncs are slowed. The rate is fixed, so latencies take the place of the time.
-JOB_LOAD = "jsjobs streams=20 rate=1000 size=512 msgs=15000"
+JOB_LOAD = "jsjobs streams=20 rate=1000 size=512 msgs=8000"
 JOBS = [
     ("R1 jobs", "r1", JOB_LOAD, False),
     ("R1 jobs, 2 ms added to each sync", "r1", JOB_LOAD, True),
@@ -158,9 +163,7 @@ def generate_load(options, binary, layout, arguments, jetstream="", preload=None
             # What the last run has left to write must not slow this one.
             os.sync()
         resident = running.resident_kib()
-        pids = ",".join(str(process.pid) for process in running.processes)
-        output = subprocess.run([options.loadgen, running.address, pids, *words], stdout=subprocess.PIPE, check=True).stdout
-        return {**json.loads(output), "resident_kib_before": resident}
+        return {**running.generate_load(options.loadgen, words), "resident_kib_before": resident}
 
 
 def measure(options, name, layout, arguments, jetstream="", preload=None, kind=Row):
@@ -279,7 +282,8 @@ def main():
 
     sync, groups = [sync_milliseconds()], []
     for title, jetstream, workloads in GROUPS:
-        chosen = [it for it in workloads if not options.workloads or any(part in f"{it[0]} {jetstream}" for part in options.workloads)]
+        setting = jetstream or "defaults"
+        chosen = [it for it in workloads if not options.workloads or any(part in f"{it[0]} {setting}" for part in options.workloads)]
         if options.smoke and jetstream:
             # The defaults have shown that these workloads run.
             chosen = chosen[:1]

@@ -12,12 +12,12 @@ The exit code is 1 unless, in the end, every replica has exactly the messages th
 import argparse
 import concurrent.futures
 import contextlib
-import json
+import math
 import os
 import pathlib
 import shutil
 import signal
-import subprocess
+import statistics
 import sys
 import tempfile
 import threading
@@ -31,6 +31,8 @@ SIZE = 16 * 1024
 STREAM = "LOAD0"
 # Clients are on server 0.
 VICTIM = 2
+BASELINE_SECONDS = 3
+LOADGEN = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", pathlib.Path(__file__).parent.parent / "target"), "release/loadgen")
 
 
 def replica(running, number):
@@ -65,12 +67,15 @@ def verify(running, count, timeout):
 
 
 def fill(running, options, count):
-    pids = ",".join(str(process.pid) for process in running.processes)
-    command = [options.loadgen, running.address, pids, "jspub", "replicas=3", f"size={SIZE}", f"msgs={count}", "inflight=256"]
     print(f"filling with {count} messages")
-    result = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    result = running.generate_load(options.loadgen, ["jspub", "replicas=3", f"size={SIZE}", f"msgs={count}", "inflight=256"])
     print(f"filled in {result['seconds']:.1f} s, {count * SIZE / 1e6 / result['seconds']:.0f} MB a second, "
           f"with {result['cpu_seconds']:.1f} s of CPU; {running.memory()}")
+
+
+def describe(latencies):
+    p99 = sorted(latencies)[len(latencies) * 99 // 100]
+    return f"median {statistics.median(latencies) * 1000:.2f} ms, p99 {p99 * 1000:.1f} ms, worst {max(latencies) * 1000:.0f} ms"
 
 
 def refill(running, options, count):
@@ -84,21 +89,29 @@ def refill(running, options, count):
 
         latencies.append(connection.for_each("published", [len(latencies)], send, patience=1)[0])
 
-    def keep_publishing():
-        while not finished.wait(max(0, 1 / options.rate - latencies[-1])):
+    def keep_publishing(until=math.inf):
+        while not finished.wait(max(0, 1 / options.rate - latencies[-1])) and time.monotonic() < until:
             publish()
 
-    running.stop(VICTIM, within=options.timeout)
-    shutil.rmtree(running.directory / str(VICTIM))
     with wire.Connection(running.address, options.timeout) as connection, concurrent.futures.ThreadPoolExecutor() as pool:
+        # What the filling has left to write must not slow the baseline.
+        os.sync()
+        publish()
+        keep_publishing(time.monotonic() + BASELINE_SECONDS)
+        print(f"publishes before the refill: {describe(latencies[1:])}")
+
+        running.stop(VICTIM, within=options.timeout)
+        shutil.rmtree(running.directory / str(VICTIM))
+        os.sync()
         # This one may wait for an election, which is no cost of the refill.
         publish()
+        earlier = len(latencies)
         began, publisher = time.monotonic(), pool.submit(keep_publishing)
         try:
             running.launch(VICTIM, options.server)
             # It need not have those of the moment that the poll takes.
             lag = options.rate // 10
-            wait_for(running, VICTIM, "current", lambda has: has >= count + max(1, len(latencies) - lag), options.timeout)
+            wait_for(running, VICTIM, "current", lambda has: has >= count + max(earlier, len(latencies) - lag), options.timeout)
             current = time.monotonic() - began
             running.wait_until_healthy(VICTIM, options.timeout)
             healthy = time.monotonic() - began
@@ -106,19 +119,18 @@ def refill(running, options, count):
             finished.set()
         publisher.result()
     print(f"n{VICTIM} emptied: current after {current:.1f} s, healthy after {healthy:.1f} s; {running.memory()}")
-    if during := sorted(latencies[1:]):
-        print(f"meanwhile {len(during) / healthy:.0f} of {options.rate} publishes a second, one at a time; "
-              f"median {during[len(during) // 2] * 1000:.1f} ms, worst {during[-1] * 1000:.0f} ms")
+    if during := latencies[earlier:]:
+        print(f"meanwhile {len(during) / healthy:.0f} of {options.rate} publishes a second, one at a time: {describe(during)}")
     return len(latencies)
 
 
 def main():
-    build = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", pathlib.Path(__file__).parent.parent / "target"))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("server")
     parser.add_argument("--gigabytes", type=float, default=10)
-    parser.add_argument("--loadgen", default=build / "release/loadgen", help="the load generator (that of the release build)")
+    parser.add_argument("--loadgen", default=LOADGEN, help="the load generator (that of the release build)")
     parser.add_argument("--rate", type=int, default=200, help="publishes a second during the refill (200)")
+    parser.add_argument("--only-refill", action="store_true", help="leave out the two restarts")
     parser.add_argument("--timeout", type=float, default=1800, help="seconds for each step (1800)")
     options = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
@@ -135,7 +147,7 @@ def main():
             fill(running, options, count)
             verify(running, count, options.timeout)
             # The kill comes first, while the server still has what the filling left to be done.
-            for how in (signal.SIGKILL, signal.SIGTERM):
+            for how in () if options.only_refill else (signal.SIGKILL, signal.SIGTERM):
                 print(f"n{VICTIM} after {how.name}: {running.restart(VICTIM, how, options.timeout)}")
                 verify(running, count, options.timeout)
             verify(running, count + refill(running, options, count), options.timeout)

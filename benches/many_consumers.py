@@ -8,8 +8,10 @@ It creates them, and then goes through these phases. Three figures with slashes 
 
     idle      processor time, memory, and the traffic between the servers
     monitor   the time of /healthz, /jsz and the lists
-    restart   each server in turn is stopped with SIGTERM and started
-    kill      a server is killed while 100 consumers have waiting pulls, and started when all consumers have a leader
+    kill      a server is killed while 100 consumers have waiting pulls, and started again. Nobody asks the other
+              consumers, since that would start elections which they have put off. Elections are counted in the logs.
+    leaders   each consumer must name a leader
+    restart   each server in turn, or as many as --restarts says, is stopped with SIGTERM and started
     deliver   each consumer must deliver a new message
     exchange  with --exchange: each server in turn is replaced by the other binary, and then back. Each consumer must
               deliver after both halves.
@@ -32,7 +34,9 @@ IN_USE = 100
 FALL_ASLEEP_SECONDS = 5
 # A pull is lost with the leader that held it. After the kill, the clients pull again this often.
 PULL_AGAIN_SECONDS = 0.25
-PHASES = ("idle", "monitor", "restart", "kill", "deliver")
+# For so long after all are healthy, elections are still counted. They need not end, as leaders are then balanced.
+WATCH_SECONDS = 10
+PHASES = ("idle", "monitor", "kill", "leaders", "restart", "deliver")
 
 
 def stream_of(number):
@@ -50,6 +54,22 @@ def subject(number):
 
 def pull(connection, number, seconds):
     connection.publish(f"$JS.API.CONSUMER.MSG.NEXT.{name(number)}", {"batch": 1, "expires": int(seconds * 1e9)}, number)
+
+
+def leaders_of(connection, numbers):
+    """Asks these consumers until each has a leader. Returns the leaders' names."""
+    leaders = {}
+
+    def ask(number):
+        connection.publish(f"$JS.API.CONSUMER.INFO.{name(number)}", b"", number)
+
+    def note_leader(message):
+        if leader := (wire.api_result(message) or {}).get("cluster", {}).get("leader"):
+            leaders[message.subject] = leader
+        return leader
+
+    connection.for_each("have a leader", numbers, ask, note_leader, patience=2)
+    return list(leaders.values())
 
 
 def deliver_to(connection, numbers, patience):
@@ -74,6 +94,12 @@ class Run:
         self.running, self.options = running, options
         self.consumers, self.streams = range(options.count), range(-(-options.count // OF_A_STREAM))
         self.empty_kib = running.resident_kib()
+        self.created_at, self.elections = None, 0
+
+    def new_elections(self):
+        """The elections that consumers have completed since the last call."""
+        before, self.elections = self.elections, self.running.count_in_logs("new consumer leader")
+        return self.elections - before
 
     def connect(self):
         """Each phase connects anew, because the one before may have stopped the server."""
@@ -94,6 +120,8 @@ class Run:
                 seconds, repeated = connection.for_each(what, numbers, send, in_flight=self.options.in_flight)
                 print(f"{len(numbers)} {what} created in {seconds:.1f} s, {len(numbers) / seconds:.0f} a second, "
                       f"with {self.running.cpu_seconds() - cpu:.1f} s of CPU; {repeated} requests repeated")
+        self.created_at = time.monotonic()
+        print(f"{self.new_elections()} elections")
 
     def idle(self):
         print(f"idle: {self.running.idle_cost(self.options.idle_seconds)}")
@@ -120,44 +148,49 @@ class Run:
             print(f"{call} takes {seconds / len(self.streams) * 1000:.1f} ms for a stream, {seconds:.1f} s for all; {repeated} repeated")
 
     def restart(self, binary=None):
-        for number in range(3):
+        for number in range(3 if binary else self.options.restarts):
             time.sleep(FALL_ASLEEP_SECONDS)
             times = self.running.restart(number, signal.SIGTERM, self.options.timeout, binary)
             print(f"n{number} {f'replaced by {binary}' if binary else 'restarted'}: {times}")
 
     def kill(self):
-        # After a rolling restart, the last server may lead nothing. The clients are on the first.
+        # The clients are on the first server.
         victim, in_use = 1, self.consumers[:: max(1, len(self.consumers) // IN_USE)]
-        led = set()
-
-        def ask(number):
-            connection.publish(f"$JS.API.CONSUMER.INFO.{name(number)}", b"", number)
-
-        def leader(message):
-            return (wire.api_result(message) or {}).get("cluster", {}).get("leader")
-
-        def note_leader(message):
-            if leader(message) == f"n{victim}":
-                led.add(message.subject)
-            return leader(message)
-
+        time.sleep(max(0, self.created_at + self.options.unused_seconds - FALL_ASLEEP_SECONDS - time.monotonic()))
         with self.connect() as connection:
-            connection.for_each("have a leader", in_use, ask, note_leader, patience=2)
+            led = leaders_of(connection, in_use).count(f"n{victim}")
+
         with self.connect() as connection:
             for number in in_use:
                 pull(connection, number, self.options.timeout)
             connection.flush()
             time.sleep(FALL_ASLEEP_SECONDS)
+            self.new_elections()
             killed = time.monotonic()
             self.running.stop(victim, signal.SIGKILL)
             deliver_to(connection, in_use, PULL_AGAIN_SECONDS)
-        print(f"n{victim} killed, which led {len(led)} of the {len(in_use)} consumers in use: "
+        print(f"n{victim} killed, which led {led} of the {len(in_use)} consumers in use: "
               f"all deliver again after {time.monotonic() - killed:.1f} s")
-        with self.connect() as connection:
-            connection.for_each("have a leader", self.consumers, ask, lambda it: leader(it) not in (None, f"n{victim}"), patience=1)
-        print(f"all have replied with a living leader {time.monotonic() - killed:.1f} s after the kill, the time to ask included")
+        time.sleep(max(0, killed + self.options.down_seconds - time.monotonic()))
+        print(f"{self.new_elections()} elections in the {time.monotonic() - killed:.0f} s without it")
+        self.bring_back(victim)
+
+    def bring_back(self, victim):
+        began = time.monotonic()
         self.running.launch(victim, self.options.server)
         print(f"n{victim} is healthy {self.running.wait_until_healthy(victim, self.options.timeout):.1f} s after its start")
+        for number in range(3):
+            self.running.wait_until_healthy(number, self.options.timeout)
+        print(f"all are healthy after {time.monotonic() - began:.1f} s and {self.new_elections()} more elections")
+
+        time.sleep(WATCH_SECONDS)
+        print(f"{self.new_elections()} elections in the next {WATCH_SECONDS} s, hand-overs included")
+
+    def leaders(self):
+        began = time.monotonic()
+        with self.connect() as connection:
+            leaders_of(connection, self.consumers)
+        print(f"all have named a leader in {time.monotonic() - began:.1f} s, with {self.new_elections()} more elections")
 
     def deliver(self):
         with self.connect() as connection:
@@ -181,6 +214,9 @@ def main():
     parser.add_argument("--exchange", metavar="OTHER_BINARY")
     parser.add_argument("--in-flight", type=int, default=256, help="creations that are asked for at once (256)")
     parser.add_argument("--idle-seconds", type=float, default=10, help="to settle, and again to measure (10)")
+    parser.add_argument("--unused-seconds", type=float, default=65, help="from the creation to the kill; dormancy needs 60 (65)")
+    parser.add_argument("--down-seconds", type=float, default=10, help="from the kill to the start (10)")
+    parser.add_argument("--restarts", type=int, choices=(1, 2, 3), default=3, help="servers in the restart phase (3)")
     parser.add_argument("--timeout", type=float, default=1800, help="seconds for each step (1800)")
     options = parser.parse_args()
     if not set(options.skip) <= set(PHASES):

@@ -1,12 +1,14 @@
 """Starts servers for the measuring scripts beside this file. Any server that reads NATS configuration files will do."""
 
 import collections
+import concurrent.futures
 import contextlib
 import dataclasses
 import json
 import os
 import pathlib
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -75,6 +77,17 @@ class Servers:
         with WITHOUT_PROXY.open(f"http://{self.monitors[number]}/{path}", timeout=timeout) as reply:
             return json.load(reply)
 
+    def generate_load(self, loadgen, words):
+        """Runs a scenario of the load generator, and returns its result."""
+        pids = ",".join(str(process.pid) for process in self.processes)
+        return json.loads(subprocess.run([loadgen, self.address, pids, *words], stdout=subprocess.PIPE, check=True).stdout)
+
+    def count_in_logs(self, text):
+        return sum(path.read_bytes().count(text.encode()) for path in self.directory.glob("*.log"))
+
+    def bytes_read(self):
+        return sum(int(re.search(r"rchar: (\d+)", text)[1]) for text in self._proc("io"))
+
     def cpu_seconds(self):
         return sum(self.cpu_seconds_of_each())
 
@@ -127,7 +140,15 @@ class Servers:
     def kill_all(self):
         for process in filter(None, self.processes):
             process.kill()
+        for process in filter(None, self.processes):
             process.wait()
+
+
+def remove_assets(directory):
+    """Removes the folders of streams and RAFT groups, many at once: with `discard`, each removal may wait for the disk."""
+    folders = [path for path in directory.glob("*/jetstream/*/*/*") if path.is_dir()]
+    with concurrent.futures.ThreadPoolExecutor(16) as pool:
+        list(pool.map(shutil.rmtree, folders))
 
 
 def reserve_address(stack):
@@ -173,6 +194,7 @@ def start(binary, layout, jetstream="", environment=None):
         clients, monitors = ([reserve_address(stack) for _ in texts] for _ in range(2))
         address = {"websocket": f"ws://{ports[0]}", "mqtt": ports[0]}.get(layout, clients[0])
         running = Servers(address, clients[-1], directory, environment, clients, monitors, mqtt_ports, [None] * len(texts))
+        stack.callback(remove_assets, directory)
         stack.callback(running.kill_all)
         for number, text in enumerate(texts):
             text += f'\nserver_name: n{number}\nlisten: "{clients[number]}"\nhttp: "{monitors[number]}"\n'

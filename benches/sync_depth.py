@@ -36,7 +36,7 @@ static int slow_sync(int fd) {
     char link[32], path[4096];
     sprintf(link, "/proc/self/fd/%%d", fd);
     int len = readlink(link, path, sizeof path);
-    int is_boundary = len > 9 && !memcmp(path + len - 9, "/.journal", 9);
+    int is_boundary = len > 8 && !memcmp(path + len - 8, "/journal", 8);
     int log = open(getenv("SYNC_LOG"), O_WRONLY | O_APPEND);
     if (log >= 0) { write(log, in_checkpoint || is_boundary ? "c" : "x", 1); close(log); usleep(%d); }
     in_checkpoint ^= is_boundary;

@@ -12,6 +12,10 @@ const STREAM: &str = "LOAD0";
 const KEYS: usize = 100;
 /// The messages that a worker asks for. It asks again after half, as `Consume()` of nats.go does.
 const WORKER_BATCH: usize = 500;
+/// The size of the messages into which the clients cut an object.
+const CHUNK_SIZE: usize = 128 * 1024;
+/// The streams that are created at once.
+const CREATIONS_IN_FLIGHT: usize = 20;
 /// The API's errors while a cluster forms: no peers, not available, not the leader.
 const NOT_READY: [u64; 3] = [10005, 10008, 10009];
 
@@ -61,12 +65,32 @@ fn wait_until_served(address: &str, subject: &str) -> Fallible<()> {
     request(address, subject, probe, |_| true).map(drop)
 }
 
+/// Calls `create` with the names of `count` streams, and returns the results in their order.
+/// Calls overlap, because in a cluster each waits for an election.
+fn create_all<T: Send>(
+    count: usize,
+    create: &(impl Fn(&str) -> Fallible<T> + Sync),
+) -> Fallible<Vec<T>> {
+    let names: Vec<String> = (0..count).map(|number| format!("LOAD{number}")).collect();
+    std::thread::scope(|scope| {
+        let mut results = Vec::new();
+        for batch in names.chunks(CREATIONS_IN_FLIGHT) {
+            let threads: Vec<_> = batch.iter().map(|name| scope.spawn(|| create(name))).collect();
+            for thread in threads {
+                results.push(thread.join().map_err(|_| "a creation has panicked")??);
+            }
+        }
+        Ok(results)
+    })
+}
+
 /// The options that all scenarios have.
 struct Streams<'a> {
     address: &'a str,
     replicas: usize,
     storage: String,
-    retention: &'static str,
+    /// What a scenario adds to the configuration of its streams.
+    settings: Value,
     size: usize,
     messages: usize,
 }
@@ -77,7 +101,7 @@ impl Streams<'_> {
             address: &arguments.address,
             replicas: arguments.count("replicas", 1)?,
             storage: arguments.take("storage", "file".to_owned())?,
-            retention: "limits",
+            settings: json!({}),
             size: arguments.take("size", 128)?,
             messages: arguments.count("msgs", 200_000)?,
         })
@@ -87,10 +111,13 @@ impl Streams<'_> {
     fn create(&self, name: &str) -> Fallible<Vec<String>> {
         // The error says that there is none.
         call(self.address, &format!("STREAM.DELETE.{name}"), "")?;
-        let config = json!({
+        let mut config = json!({
             "name": name, "subjects": [format!("{name}.*")], "storage": self.storage,
-            "num_replicas": self.replicas, "allow_direct": true, "retention": self.retention,
+            "num_replicas": self.replicas, "allow_direct": true,
         });
+        for (key, value) in self.settings.as_object().into_iter().flatten() {
+            config[key] = value.clone();
+        }
         create(self.address, &format!("STREAM.CREATE.{name}"), &config)?;
         wait_until_served(self.address, &format!("{name}.0"))?;
         Ok((0..KEYS).map(|key| format!("{name}.{key}")).collect())
@@ -121,12 +148,13 @@ impl Streams<'_> {
 }
 
 pub fn publish(arguments: &Arguments) -> Fallible<Load> {
-    let (streams, window) = (Streams::new(arguments)?, arguments.count("inflight", 1024)?);
+    let settings = json!({ "max_bytes": arguments.take("max_bytes", -1_i64)? });
+    let streams = Streams { settings, ..Streams::new(arguments)? };
+    let window = arguments.count("inflight", 1024)?;
     let (count, publishers) = (arguments.count("streams", 1)?, arguments.count("pubs", 1)?);
     let each = streams.messages / (count * publishers);
     let mut load = Load::new(each * count * publishers);
-    for number in 0..count {
-        let subjects = streams.create(&format!("LOAD{number}"))?;
+    for subjects in create_all(count, &|name| streams.create(name))? {
         for _ in 0..publishers {
             let (mut publisher, inbox) = streams.requester()?;
             let (subjects, payload) = (subjects.clone(), payload(streams.size));
@@ -134,6 +162,105 @@ pub fn publish(arguments: &Arguments) -> Fallible<Load> {
         }
     }
     Ok(load)
+}
+
+/// Fills a stream that is configured as a key-value bucket, each message under a new key.
+pub fn keys(arguments: &Arguments) -> Fallible<Load> {
+    let settings = json!({
+        "max_msgs_per_subject": 1, "discard": "new", "allow_rollup_hdrs": true, "deny_delete": true,
+    });
+    let streams = Streams { settings, ..Streams::new(arguments)? };
+    let window = arguments.count("inflight", 1024)?;
+    streams.create(STREAM)?;
+
+    let keys: Vec<String> = (0..streams.messages).map(|key| format!("{STREAM}.{key}")).collect();
+    let (mut publisher, inbox) = streams.requester()?;
+    let value = payload(streams.size);
+    let mut load = Load::new(keys.len());
+    load.add_timed(move || publisher.requests(&inbox, (keys.len(), window), &keys, &value));
+    Ok(load)
+}
+
+/// Each writer replaces an object of its own, again and again.
+pub fn objects(arguments: &Arguments) -> Fallible<Load> {
+    let settings = json!({ "discard": "new", "allow_rollup_hdrs": true });
+    let streams = Streams { settings, ..Streams::new(arguments)? };
+    let writers = arguments.count("conns", 4)?;
+    streams.create(STREAM)?;
+    wait_until_served(streams.address, &format!("$JS.API.DIRECT.GET.{STREAM}.{STREAM}.0"))?;
+
+    let each = streams.messages / writers;
+    let mut load = Load::new(each * writers);
+    for number in 0..writers {
+        let (connection, inbox) = streams.requester()?;
+        let mut writer = ObjectWriter {
+            connection,
+            reply: format!("{inbox}.0"),
+            subject: format!("{STREAM}.{number}"),
+            content: payload(streams.size),
+        };
+        load.add_timed(move || (0..each).map(|version| writer.put(version)).collect());
+    }
+    Ok(load)
+}
+
+/// Makes the requests of an object store's client, for one object.
+struct ObjectWriter {
+    connection: Connection,
+    reply: String,
+    /// The subject of the object's description. That of its chunks has the version appended.
+    subject: String,
+    content: Vec<u8>,
+}
+
+impl ObjectWriter {
+    /// Gets the old description, publishes the chunks and the new description, and purges the old
+    /// chunks. Returns how long that took.
+    fn put(&mut self, version: usize) -> Fallible<Duration> {
+        let ObjectWriter { connection, reply, subject, content } = self;
+        let began = Instant::now();
+        let mut out = Vec::new();
+
+        write_publish(&mut out, format_args!("$JS.API.DIRECT.GET.{STREAM}.{subject} {reply}"), b"");
+        connection.transport.send(out.drain(..))?;
+        let old = connection.message()?;
+        if old.is_error() && old.status() != Some(b"404") {
+            return Err(old.to_error().into());
+        }
+
+        for chunk in content.chunks(CHUNK_SIZE) {
+            write_publish(&mut out, format_args!("{subject}-{version} {reply}"), chunk);
+        }
+        let header = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
+        let body = json!({ "name": subject, "nuid": version, "size": content.len() }).to_string();
+        let sizes = format!("{} {}", header.len(), header.len() + body.len());
+        out.extend(format!("HPUB {subject} {reply} {sizes}\r\n{header}{body}\r\n").bytes());
+        connection.transport.send(out.drain(..))?;
+        let chunks = content.len().div_ceil(CHUNK_SIZE);
+        receive_acks(connection, chunks + 1)?;
+
+        if let Some(previous) = version.checked_sub(1) {
+            let filter = json!({ "filter": format!("{subject}-{previous}") }).to_string();
+            let purge = format!("$JS.API.STREAM.PURGE.{STREAM} {reply}");
+            write_publish(&mut out, purge, filter.as_bytes());
+            connection.transport.send(out)?;
+            let result = connection.message()?;
+            if serde_json::from_slice::<Value>(&result.payload)?["purged"] != chunks {
+                return Err(result.to_error().into());
+            }
+        }
+        Ok(began.elapsed())
+    }
+}
+
+fn receive_acks(connection: &mut Connection, count: usize) -> Fallible<()> {
+    for _ in 0..count {
+        let ack = connection.message()?;
+        if ack.is_error() {
+            return Err(ack.to_error().into());
+        }
+    }
+    Ok(())
 }
 
 pub fn fetch(arguments: &Arguments) -> Fallible<Load> {
@@ -179,7 +306,8 @@ impl Schedule {
 /// Publishes jobs to random work queues at a fixed rate, however slow the server is. A latency is
 /// the time from when a job was due until its delivery.
 pub fn jobs(arguments: &Arguments) -> Fallible<Load> {
-    let streams = Streams { retention: "workqueue", ..Streams::new(arguments)? };
+    let streams =
+        Streams { settings: json!({ "retention": "workqueue" }), ..Streams::new(arguments)? };
     let queues = arguments.count("streams", 1)?;
     let per_second = arguments.count("rate", 1000)?;
     let schedule = Arc::new(Schedule { began: OnceLock::new(), per_second });
@@ -187,10 +315,11 @@ pub fn jobs(arguments: &Arguments) -> Fallible<Load> {
     let targets: Vec<usize> = random_numbers().map(|n| n % queues).take(count).collect();
     let mut load = Load::new(count);
 
-    for queue in 0..queues {
-        let name = format!("LOAD{queue}");
-        streams.create(&name)?;
-        let next = streams.create_consumer(&name)?;
+    let pull_subjects = create_all(queues, &|name| {
+        streams.create(name)?;
+        streams.create_consumer(name)
+    })?;
+    for (queue, next) in pull_subjects.iter().enumerate() {
         let (worker, inbox) = streams.requester()?;
         let pull = format!("{next} {inbox}.0");
         let own: Vec<usize> = (0..count).filter(|job| targets[*job] == queue).collect();
@@ -200,15 +329,7 @@ pub fn jobs(arguments: &Arguments) -> Fallible<Load> {
 
     // The acknowledgements have their own connection, so that the publisher never waits for one.
     let (mut acks, inbox) = streams.requester()?;
-    load.add(move || {
-        for _ in 0..count {
-            let ack = acks.message()?;
-            if ack.is_error() {
-                return Err(ack.to_error().into());
-            }
-        }
-        Ok(())
-    });
+    load.add(move || receive_acks(&mut acks, count));
 
     let mut publisher = Connection::open(streams.address)?;
     let body = payload(streams.size);

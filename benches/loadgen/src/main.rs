@@ -18,6 +18,9 @@
 //! idle      conns=1000                            connections with one subscription each
 //!
 //! jspub     streams=1 pubs=1 inflight=1024        acknowledged publishes, `pubs` for each stream
+//!           max_bytes=-1                          the limit of each stream
+//! jskeys    inflight=1024                         puts into a bucket, each under a new key
+//! jsobjects conns=4                               each writer replaces its object of `size` bytes
 //! jsfetch   conns=1 batch=500                     one pull consumer, each message acknowledged
 //! jsorder                                         a push consumer without acknowledgements
 //! jsget     conns=16                              direct gets of the last value of 100 keys
@@ -46,6 +49,8 @@ fn run(scenario: &str, arguments: &Arguments) -> Fallible<serde_json::Value> {
         "wildcards" => pubsub::wildcards(arguments),
         "idle" => pubsub::idle(arguments),
         "jspub" => jetstream::publish(arguments),
+        "jskeys" => jetstream::keys(arguments),
+        "jsobjects" => jetstream::objects(arguments),
         "jsfetch" => jetstream::fetch(arguments),
         "jsorder" => jetstream::ordered(arguments),
         "jsget" => jetstream::direct_get(arguments),
