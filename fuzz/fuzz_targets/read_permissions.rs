@@ -41,6 +41,7 @@ fuzz_target!(|body: &[u8]| {
     }
     if passes("$JS.API.DIRECT.GET.S") {
         serde_json::from_slice(body).iter().for_each(check_get);
+        decode(body, &shapes::MSG_GET_REQUEST, false).iter().for_each(check_get);
     }
     passes("$JS.API.STREAM.CREATE.S");
 });

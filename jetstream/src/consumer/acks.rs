@@ -280,6 +280,7 @@ impl Consumer {
         self.progress.redelivered.remove(&stream);
         self.redelivery.remove(stream);
         self.record_dropped(&[stream]);
+        self.last_ack = Some(turn.now);
         if is_first {
             self.progress.raise_floor(pending.sequence, stream);
             self.record_floor();

@@ -220,7 +220,7 @@ impl Consumer {
         if self.max_deliver().is_none_or(|max| deliveries < max) {
             return false;
         }
-        self.advise(Event::MaxDeliver { stream_seq: sequence.get(), deliveries }, now);
+        self.advise_exhausted(sequence, now);
         let failure = Failure { deliveries, terminated: None, confirm_to: Bytes::new() };
         self.add_dead_letter(sequence, failure);
         true

@@ -143,8 +143,8 @@ impl Consumer {
 
     /// Gives up an expired message if it has reached `max_deliver`.
     ///
-    /// This compares the number of redeliveries, so only consumers with `max_deliver` 1 give up
-    /// here; others do when the message is next taken from the queue.
+    /// This compares the number of redeliveries, so only consumers whose `max_deliver` is 1 or was
+    /// lowered give up here; others do when the message is next taken from the queue.
     fn gave_up_expired(&mut self, stream: StreamSequence, now: Timestamp) -> bool {
         if self.dead_letters.is_some() {
             return self.dead_letter_if_exhausted(stream, now);
@@ -158,9 +158,7 @@ impl Consumer {
         if count < max {
             return false;
         }
-        if count == max {
-            self.advise(Event::MaxDeliver { stream_seq: stream.get(), deliveries: count }, now);
-        }
+        self.advise_exhausted(stream, now);
         self.give_up(stream, count.saturating_add(1), now);
         self.progress.redelivered.insert(stream, count);
         true
@@ -180,12 +178,19 @@ impl Consumer {
         if self.dead_letter_if_exhausted(stream, now) {
             return true;
         }
-        if count == max.saturating_add(1) {
-            self.advise(Event::MaxDeliver { stream_seq: stream.get(), deliveries: max }, now);
-        }
+        self.advise_exhausted(stream, now);
         self.progress.record_redelivery(stream);
         self.give_up(stream, count, now);
         true
+    }
+
+    /// Reports that a pending message has had its last delivery. It can have had more than
+    /// `max_deliver`, if an update has lowered that.
+    pub(super) fn advise_exhausted(&mut self, stream: StreamSequence, now: Timestamp) {
+        if self.progress.pending.contains_key(&stream) {
+            let deliveries = self.progress.next_count(stream).saturating_sub(1);
+            self.advise(Event::MaxDeliver { stream_seq: stream.get(), deliveries }, now);
+        }
     }
 
     /// Removes a message that reached `max_deliver` from the pending ones. It stays in

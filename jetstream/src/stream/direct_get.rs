@@ -6,8 +6,9 @@
 use super::Stream;
 use super::message::Outbound;
 use super::republish::{open_block, put, put_bytes};
+use crate::api::decode::decode;
 use crate::api::error::{ApiError, ErrorKind};
-use crate::api::level;
+use crate::api::{level, shapes};
 use crate::gojson::or_default;
 use crate::headers;
 use crate::store::Store;
@@ -18,6 +19,7 @@ use crate::types::StreamSequence;
 use crate::util::time::DateTime;
 use bytes::Bytes;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use std::collections::VecDeque;
 
 /// Most subjects that a request for the last messages of several may match.
@@ -32,9 +34,9 @@ const NO_RESULTS: &str = "404 No Results";
 const TOO_MANY: &str = "413 Too Many Results";
 const BUSY: &str = "429 Too Many Requests";
 
-/// The body of a request. Fields not named here are passed over.
+/// The body of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct GetRequest {
     /// The message of this sequence, or the first one from it on.
     #[serde(deserialize_with = "or_default")]
@@ -89,11 +91,18 @@ impl GetRequest {
         Ok(())
     }
 
-    /// The request in a body.
+    /// The request in a body, which is one JSON value. Unknown fields are passed over.
     fn parse(body: &[u8]) -> Result<Self, &'static str> {
-        serde_json::from_slice::<Option<GetRequest>>(body)
-            .map(Option::unwrap_or_default)
-            .map_err(|_| MALFORMED)
+        // An object with exact and unique names, as clients send it, needs only one pass.
+        if body.starts_with(b"{")
+            && let Ok(request) = serde_json::from_slice(body)
+        {
+            return Ok(request);
+        }
+
+        // `decode` would accept several values in a row.
+        serde_json::from_slice::<IgnoredAny>(body).map_err(|_| MALFORMED)?;
+        decode(body, &shapes::MSG_GET_REQUEST, false).map_err(|_| MALFORMED)
     }
 
     fn check(&self) -> Result<(), &'static str> {

@@ -144,6 +144,32 @@ fn raised_max_deliver_does_not_bring_given_up_messages_back() {
 }
 
 #[test]
+fn message_beyond_a_lowered_max_deliver_is_reported_once_with_all_its_deliveries() {
+    for (max_deliver, is_refused) in (1..=4).flat_map(|max| [(max, false), (max, true)]) {
+        let mut fixture = waiting(|_| {});
+        fixture.publish_many(1);
+        fixture.advance_millis(350);
+        let got = fixture.take_got();
+        assert_eq!(got.len(), 4);
+
+        let mut config = fixture.consumer.config().clone();
+        config.max_deliver = max_deliver;
+        fixture.turn(|consumer, turn| consumer.update_config(turn, config)).expect("allowed");
+        if is_refused {
+            fixture.respond(&got[3], "-NAK");
+        }
+        fixture.advance_millis(1_000);
+
+        let mut events = fixture.take_events();
+        events.retain(|event| matches!(event, Event::MaxDeliver { .. }));
+        let expected = [Event::MaxDeliver { stream_seq: 1, deliveries: 4 }];
+        assert_eq!(events, expected, "max_deliver {max_deliver}, NAK {is_refused}");
+        assert!(fixture.take_got().is_empty());
+        assert_eq!(fixture.info().num_ack_pending, 0);
+    }
+}
+
+#[test]
 fn failed_delivery_does_not_count() {
     let mut fixture = waiting(|config| config.max_deliver = 2);
     fixture.publish_many(1);
@@ -180,6 +206,7 @@ fn deleted_message_does_not_acknowledge_others_of_an_ack_all_consumer() {
     fixture.take_got();
     fixture.remove(2);
     assert_eq!(fixture.info().num_ack_pending, 2);
+    assert_eq!(fixture.info().ack_floor.last_active, Some(fixture.now));
     fixture.advance_millis(102);
     assert_eq!(fixture.take_sequences(), [1, 3]);
     fixture.ack_again(3);

@@ -94,6 +94,9 @@ fn requests_are_refused_in_order() {
         ("", "408 Empty Request"),
         ("{", "408 Malformed Request"),
         (r#"{"seq":"1"}"#, "408 Malformed Request"),
+        ("[]", "408 Malformed Request"),
+        ("[1]", "408 Malformed Request"),
+        (r#"{"seq":1}{}"#, "408 Malformed Request"),
         ("{}", "408 Empty Request"),
         ("null", "408 Empty Request"),
         (r#"{"batch":5}"#, "408 Empty Request"),
@@ -129,6 +132,14 @@ fn requests_are_refused_in_order() {
     let response = collect(&mut bench, response.expect("a reply"));
     assert_eq!(response, status("412 Required Api Level"));
     assert!(bench.stream.direct_get(Bytes::new(), b"", b"{}").is_none(), "nobody to answer");
+}
+
+#[test]
+fn names_are_read_as_in_other_requests() {
+    let mut bench = bench();
+    for body in [r#"{"Seq":5}"#, r#"{"seq":1,"seq":5}"#, r#"{"seq":5,"x":[]}"#, r#" {"seq":5}"#] {
+        assert_eq!(payloads(&get(&mut bench, body)), ["5"], "{body}");
+    }
 }
 
 #[test]

@@ -71,6 +71,18 @@ impl Context<'_> {
         messages.any(|it| it["reply_to"].is_object() && it["body"] == "" && it["headers"].is_null())
     }
 
+    /// Returns whether the consumer that a mismatch is about has given up a message that is not
+    /// below its stream's first one.
+    pub(super) fn holds_exhausted_message(&self, at: &Mismatch) -> bool {
+        let Some(consumer) = at.path.split('/').nth(1) else { return false };
+        let Some((stream, _)) = consumer.split_once('.') else { return false };
+        let first = self.left["state"][stream]["state"]["first_seq"].as_u64();
+
+        let subject = format!("ADVISORY.CONSUMER.MAX_DELIVERIES.{consumer}");
+        let lists = self.history.iter().filter_map(|it| it["events"][&subject].as_array());
+        lists.flatten().any(|advisory| advisory["stream_seq"].as_u64() >= first)
+    }
+
     /// Returns the configurations that the left side has replied with for a stream or consumer.
     fn configs(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<&Value> {
         let observations = self.history.iter().chain([self.left]);

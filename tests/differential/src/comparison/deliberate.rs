@@ -118,6 +118,59 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "An acknowledgement of a message that a purge leaves takes effect",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_ignored = cx.is("ack") && cx.config(at)["ack_policy"] == "all";
+            let is_lost = cx.step.reloads()
+                && cx.steps().skip_while(|step| !step.purges()).any(|step| step.call() == "ack");
+            let floor = format!("/{}/ack_floor/consumer_seq", at.before("/num_ack_pending"));
+            let [ours, theirs] =
+                [cx.history.last(), Some(cx.right)].map(|side| side?.pointer(&floor)?.as_u64());
+            at.has("num_ack_pending")
+                && !at.is_left_ahead()
+                && (is_ignored || is_lost)
+                && cx.has_purged()
+                && theirs > ours
+        },
+    },
+    Deliberate {
+        sentence: "A message past `max_deliver` that a purge leaves still counts",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.step.purges()
+                && at.has("num_redelivered")
+                && !at.has("follower")
+                && at.right == Some(0.into())
+                && cx.holder_of(at, "/num_redelivered")["num_ack_pending"] == 0
+                && cx.holds_exhausted_message(at)
+        },
+    },
+    Deliberate {
+        sentence: "An update that removes `sample_freq` ends the sampling",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("METRIC.CONSUMER.ACK")
+                && at.left.is_none()
+                && cx.config(at)["sample_freq"].is_null()
+                && cx.has_changed(at, |old, new| old["sample_freq"] != new["sample_freq"])
+        },
+    },
+    Deliberate {
+        sentence: "A `republish` without `dest` republishes nothing",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("STREAM.UPDATE")
+                && at.has("config/republish/dest")
+                && at.left == Some("".into())
+                && at.right == Some(">".into())
+        },
+    },
+    Deliberate {
         sentence: "A purge or rollup reports an unacknowledged message as terminated",
         effect: Effect::Shows,
         modes: ALL,
