@@ -171,6 +171,31 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "A purge by a wildcard that covers only some of a consumer's filters",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let purged = cx.step.fields().and_then(|fields| fields.get("filter")?.as_str());
+            cx.is("STREAM.PURGE")
+                && purged.is_some_and(|it| it.contains(['*', '>']))
+                && at.has("num_pending")
+                && !at.has("follower")
+                && !at.is_left_ahead()
+                && cx.config(at)["filter_subjects"][1].is_string()
+        },
+    },
+    Deliberate {
+        sentence: "A message that exceeds a pull request's `max_bytes` does not move",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let status = cx.left["reply"][0]["headers"]["status"].as_str();
+            at.has("delivered/stream_seq")
+                && !at.is_left_ahead()
+                && status.is_some_and(|it| it.ends_with("Exceeds MaxBytes"))
+        },
+    },
+    Deliberate {
         sentence: "A purge or rollup reports an unacknowledged message as terminated",
         effect: Effect::Shows,
         modes: ALL,
