@@ -212,6 +212,7 @@ impl ClusterState {
             self.assets.tick_leaderless(cx);
             self.hosting.orphans_mut().tick(&mut self.assets, cx);
             self.leadership.tick_observers(&mut self.assets, cx);
+            self.leadership.tick_broken_route(&mut self.assets, cx);
             self.leadership.tick_balance(&mut self.assets, cx);
         }
     }

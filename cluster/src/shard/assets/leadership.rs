@@ -1,5 +1,5 @@
-//! Which groups this server leads: step-downs on request, lame duck mode, observers, and spreading
-//! leaders after a restart.
+//! Which groups this server leads: step-downs on request, lame duck mode, observers, broken routes,
+//! and spreading leaders after a restart.
 //!
 //! Invariant: after a change of whether this server may lead, each group concerned is among the
 //! unchecked or the pending ones until it has followed.
@@ -13,7 +13,7 @@ use crate::shard::context::Services;
 use crate::shard::{ClusterContext, Settings, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::Placement;
-use jetstream::shard::GroupId;
+use jetstream::shard::{GroupId, Level};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Leader balancing starts this long after a server joins, by which time it has opened its groups.
@@ -49,6 +49,10 @@ const USUAL_LAG: u64 = 8;
 /// How long a lame duck expects successors. The members that it counts on may be gone unnoticed.
 const MAX_SUCCESSION: Time = Time::from_secs(1);
 
+/// How long a route must have been known as broken before each round of transfers. A report of a
+/// stalled disk outlasts the stall by less.
+const BROKEN_ROUTE_INTERVAL: Time = Time::from_millis(2_500);
+
 /// A round of leader balancing in progress.
 struct Balancing {
     from: Time,
@@ -77,6 +81,8 @@ pub(crate) struct Leadership {
     /// Accounts that join `observed_accounts` at the given time.
     observed_from: BTreeMap<String, Time>,
     balancing: Option<Balancing>,
+    /// While a route of this server is broken: when it next transfers groups.
+    broken_route_due: Option<Time>,
 }
 
 impl Leadership {
@@ -248,6 +254,41 @@ impl Leadership {
         }
         self.unchecked.extend(assets.registry().of_account(account));
         self.check_observed(assets, cx);
+    }
+
+    /// Hands groups over while this server lacks the route to a server that runs, whose clients
+    /// cannot reach its leaders. RAFT notices that only in the groups that both are in.
+    pub(crate) fn tick_broken_route(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+        // A stalled disk is left to RAFT, which compares it with those of the followers.
+        if !cx.nodes.is_impaired(cx.own) || cx.out.has_stalled_disk() {
+            self.broken_route_due = None;
+            return;
+        }
+        let due = self.broken_route_due.get_or_insert(cx.time + BROKEN_ROUTE_INTERVAL);
+        if cx.time < *due {
+            return;
+        }
+        *due = cx.time + BROKEN_ROUTE_INTERVAL;
+
+        let led = assets.registry().iter().filter(|(_, group)| group.leads.is_some());
+        let mut led: Vec<GroupId> = led.map(|(id, _)| id).collect();
+        led.sort_by_cached_key(|id| !assets.replicas().has_clients(*id, cx.time));
+
+        let with_successor = |id| {
+            let peer = best_successor(id, assets, cx)?;
+            let is_current = assets.replicas().catch_up_lag(id, peer).is_none();
+            (is_current && cx.nodes.takes_work(peer)).then_some((id, peer))
+        };
+        let transfers: Vec<_> =
+            led.into_iter().filter_map(with_successor).take(FIRST_TRANSFERS).collect();
+        if !transfers.is_empty() {
+            let count = transfers.len();
+            let text = format!("No route to a server that runs: handing over {count} RAFT groups");
+            cx.out.log(Level::Warn, &text);
+        }
+        for (id, peer) in transfers {
+            assets.transfer(id, Some(peer), cx);
+        }
     }
 
     /// Hands groups over to the peer that leads the fewest of the groups that it shares with this

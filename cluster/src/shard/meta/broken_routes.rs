@@ -89,6 +89,31 @@ mod tests {
         (0..12).for_each(|n| assert_eq!(cluster.leader(&format!("S.w{n}")), 1));
     }
 
+    #[test]
+    fn leaders_leave_a_server_that_one_without_a_replica_cannot_reach() {
+        let mut cluster = TestCluster::new(4);
+        cluster.add_stream(json!({ "name": "S", "num_replicas": 3 }));
+        cluster.add_consumer(json!({}));
+        let peers = cluster.peers("S");
+        let outsider = (0..4).find(|server| !peers.contains(server)).expect("a fourth server");
+        let unreached = peers[0];
+        cluster.hand_over("S", unreached);
+        cluster.hand_over("S.c", unreached);
+        let inbox = cluster.pull_at(outsider, "c", "worker", json!({ "batch": 9 }));
+        cluster.seconds(70);
+        assert_eq!(["S", "S.c"].map(|asset| cluster.leading(asset)), [unreached; 2]);
+
+        cluster.transit().cuts.insert((outsider.min(unreached), outsider.max(unreached)));
+        cluster.seconds(10);
+        let leaders = ["S", "S.c"].map(|asset| cluster.leading(asset));
+        assert!(!leaders.contains(&unreached), "{leaders:?}");
+        let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
+        assert_eq!(statuses, ["NATS/1.0 409 Leadership Change\r\n\r\n"]);
+
+        cluster.seconds(20);
+        assert_eq!(["S", "S.c"].map(|asset| cluster.leading(asset)), leaders);
+    }
+
     /// The leader dropped the pull when it lost its interest, and the worker waited for heartbeats.
     #[test]
     fn a_worker_behind_the_broken_route_is_told_to_ask_the_next_leader() {
