@@ -159,6 +159,8 @@ fn take_part<'scope>(
 struct WorkerPool {
     worker: Mutex<Worker>,
     inbox: Arc<Inbox>,
+    /// Threads that have run a job, and wait for the engine to report its end.
+    returning: AtomicUsize,
 }
 
 /// A shard's engine, and the state of the threads that drive it.
@@ -289,7 +291,11 @@ pub(super) fn start(
     let mut shards = Vec::new();
     for (worker, inbox) in workers.into_iter().zip(inboxes) {
         let interests = worker.subscriptions.held.clone();
-        let pool = Arc::new(WorkerPool { worker: Mutex::new(worker), inbox: inbox.clone() });
+        let pool = Arc::new(WorkerPool {
+            worker: Mutex::new(worker),
+            inbox: inbox.clone(),
+            returning: AtomicUsize::new(0),
+        });
         pool.start().map_err(|error| StartError(error.to_string()))?;
         shards.push((Arc::downgrade(&pool), interests));
     }
@@ -460,6 +466,7 @@ impl WorkerPool {
         loop {
             let more = worker.pass(&self.inbox, locked);
             if worker.can_run_job()
+                && !self.has_next_pass()
                 && let Some(mut job) = worker.next_job()
             {
                 worker.in_jobs += 1;
@@ -477,7 +484,9 @@ impl WorkerPool {
                     job.run();
                 }
 
+                self.returning.fetch_add(1, Ordering::Relaxed);
                 worker = self.worker.lock();
+                self.returning.fetch_sub(1, Ordering::Relaxed);
                 locked = worker.steps().start();
                 worker.in_jobs -= 1;
                 worker.report_slow_syncs();
@@ -485,6 +494,10 @@ impl WorkerPool {
                     out.turn_ends = Some(locked.wall + SLICE / 4);
                     engine.finish(job, time, out);
                 });
+                if self.has_next_pass() {
+                    worker.steps().stop(locked);
+                    return;
+                }
             } else if more || !self.inbox.leave() {
                 // A thread that comes back from the disk has acknowledgements to send.
                 MutexGuard::bump(&mut worker);
@@ -493,6 +506,12 @@ impl WorkerPool {
                 return;
             }
         }
+    }
+
+    /// Whether another thread is about to report a job. Jobs that share a sync end together, and
+    /// the last of their threads makes one pass for all: one write to each peer, and one next job.
+    fn has_next_pass(&self) -> bool {
+        self.returning.load(Ordering::Relaxed) > 0
     }
 
     /// The last thread to end stops the engine: no job is under way then.
