@@ -9,7 +9,7 @@ It creates them, and then goes through these phases. Three figures with slashes 
     idle      processor time, memory, and the traffic between the servers
     monitor   the time of /healthz, /jsz and the lists
     kill      a server is killed while 100 consumers have waiting pulls, and started again. Nobody asks the other
-              consumers, since that would start elections which they have put off. Elections are counted in the logs.
+              consumers, since that would move their elections to the front. Elections are counted in the logs.
     leaders   each consumer must name a leader
     restart   each server in turn, or as many as --restarts says, is stopped with SIGTERM and started
     deliver   each consumer must deliver a new message
