@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn leaders_leave_a_server_that_one_without_a_replica_cannot_reach() {
         let mut cluster = TestCluster::new(4);
-        cluster.add_stream(json!({ "name": "S", "num_replicas": 3 }));
+        cluster.add_stream(json!({}));
         cluster.add_consumer(json!({}));
         let peers = cluster.peers("S");
         let outsider = (0..4).find(|server| !peers.contains(server)).expect("a fourth server");
@@ -104,6 +104,8 @@ mod tests {
         assert_eq!(["S", "S.c"].map(|asset| cluster.leading(asset)), [unreached; 2]);
 
         cluster.transit().cuts.insert((outsider.min(unreached), outsider.max(unreached)));
+        // The leader drops the pull when it has a message for it.
+        cluster.publish(unreached, "s.a", "", "", "1");
         cluster.seconds(10);
         let leaders = ["S", "S.c"].map(|asset| cluster.leading(asset));
         assert!(!leaders.contains(&unreached), "{leaders:?}");

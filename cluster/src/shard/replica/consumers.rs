@@ -87,6 +87,7 @@ pub(crate) struct ConsumerReplica {
     flow: Flow,
     /// The pull requests that the leader holds.
     requests: Vec<OpenPull>,
+    stranded: pull_requests::StrandedPulls,
     /// When a pull request last had to wait here since the election.
     pulled_at: Option<Time>,
     leaderless_since: Option<Time>,
@@ -209,6 +210,7 @@ impl ConsumerReplica {
                 self.leads = None;
                 self.delivers = false;
                 self.draining = None;
+                self.stranded = Default::default();
                 cx.work.draining.remove(&self.id);
                 if let Err(error) =
                     cx.with_stream(id, |it, cx| it.lead_consumer(id, false, cx)).unwrap_or(Ok(()))
@@ -466,6 +468,9 @@ impl ConsumerReplica {
             return;
         }
 
+        if let Some(entry) = cx.engine.consumer(self.consumer) {
+            self.stranded.update(self.id, &self.account, entry.open_requests(), cx);
+        }
         if is_drained && !cx.out.has_stalled_disk() {
             pull_requests::pass_on(self.consumer, cx);
         }
@@ -480,7 +485,7 @@ impl ConsumerReplica {
             // This shard may hang before it has ended the requests, so the successor does so too.
             self.send_requests(cx);
         } else {
-            pull_requests::send(self.id, &self.group, &[], cx);
+            pull_requests::send(self.id, &self.group, &self.stranded.for_successor(cx), cx);
         }
         cx.step_down(self.id, successor);
     }
@@ -504,7 +509,9 @@ impl ConsumerReplica {
     pub(super) fn send_requests(&mut self, cx: &mut ClusterContext<'_>) {
         if let Some(entry) = cx.engine.consumer(self.consumer).filter(|_| self.delivers) {
             self.used_at = Some(cx.time);
-            let bytes = pull_requests::send(self.id, &self.group, &entry.open_requests(), cx);
+            let open = entry.open_requests();
+            let bytes = pull_requests::send(self.id, &self.group, &open, cx);
+            self.stranded.update(self.id, &self.account, open, cx);
             cx.work.pulls.charge(&self.account, bytes, cx.time);
         }
     }

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use jetstream::consumer::{MovingPulls, OpenPull, Wanted};
 use jetstream::headers;
 use jetstream::shard::{ConsumerId, GroupId, Outgoing};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The subject prefix of these messages.
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
@@ -41,6 +41,8 @@ const MAX_LIST_BYTES: usize = 256 << 10;
 /// What a shard sends in lists for one account. A small request repeats a whole list, on the route
 /// that all RAFT groups use.
 const MAX_BYTES_PER_SECOND: u64 = 2 << 20;
+/// Longer than a leader takes to find that a route is broken, and to hand over.
+const STRANDED_FOR: Time = Time::from_secs(15);
 
 /// The subject on which a server gets the lists.
 pub(crate) fn subject(peer: PeerId) -> String {
@@ -56,6 +58,49 @@ pub(crate) fn pass_on(id: ConsumerId, cx: &mut ClusterContext<'_>) {
     let all_hold_pulls = cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_go));
     let moving = if all_hold_pulls { MovingPulls::All } else { MovingPulls::WithoutHeartbeats };
     cx.with_stream(id, |it, cx| it.pass_requests_on(id, moving, cx));
+}
+
+/// The requests that a leader may have dropped because it lost the route to their clients' server.
+/// A server without a replica does not know them, so only the next leader can end them.
+#[derive(Default)]
+pub(super) struct StrandedPulls {
+    /// The requests that were open at the last look.
+    open: Vec<OpenPull>,
+    /// At most [`MAX_KEPT`], each with the time at which it was missed.
+    stranded: Vec<(Time, OpenPull)>,
+}
+
+impl StrandedPulls {
+    /// Records the requests that are `open` in the group `id`, and looks at those that have gone.
+    pub(super) fn update(
+        &mut self,
+        id: GroupId,
+        account: &str,
+        open: Vec<OpenPull>,
+        cx: &ClusterContext<'_>,
+    ) {
+        self.stranded.retain(|(at, _)| cx.time < *at + STRANDED_FOR);
+        let earlier = std::mem::replace(&mut self.open, open);
+        let members = cx.groups.peers(id);
+        let is_lost = |peer: &PeerId| !members.contains(peer) && !cx.has_extensions(*peer);
+        if earlier.is_empty() || !cx.meta_members().iter().any(is_lost) {
+            return;
+        }
+
+        let open: BTreeSet<&Bytes> = self.open.iter().map(|it| &it.reply).collect();
+        let gone = earlier.into_iter().filter(|it| !open.contains(&it.reply));
+        let stranded = gone.filter(|it| !cx.out.has_interest(account, &it.reply));
+        let room = MAX_KEPT - self.stranded.len();
+        self.stranded.extend(stranded.take(room).map(|it| (cx.time, it)));
+    }
+
+    /// The requests for the next leader to end. Without a broken route, their clients have left.
+    pub(super) fn for_successor(&self, cx: &ClusterContext<'_>) -> Vec<OpenPull> {
+        if !cx.nodes.is_impaired(cx.own) {
+            return Vec::new();
+        }
+        self.stranded.iter().map(|(_, it)| it.clone()).collect()
+    }
 }
 
 /// The consumers whose followers are to be told of new pull requests, and when.
