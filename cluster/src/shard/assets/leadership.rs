@@ -10,6 +10,7 @@ use crate::meta::placement::shuffle;
 use crate::raft::types::PeerId;
 use crate::raft::{Raft, State, Time};
 use crate::shard::context::Services;
+use crate::shard::meta::membership::is_missing;
 use crate::shard::{ClusterContext, Settings, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::Placement;
@@ -52,6 +53,15 @@ const MAX_SUCCESSION: Time = Time::from_secs(1);
 /// How long a route must have been known as broken before each round of transfers. A report of a
 /// stalled disk outlasts the stall by less.
 const BROKEN_ROUTE_INTERVAL: Time = Time::from_millis(2_500);
+/// The time between two such transfers of one group. Its successor may be an observer, or behind.
+const BROKEN_ROUTE_RETRY: Time = Time::from_secs(20);
+
+/// The transfers of a server that has a broken route.
+struct BrokenRoute {
+    round_due: Time,
+    /// When each group was transferred, within [`BROKEN_ROUTE_RETRY`].
+    transferred: BTreeMap<GroupId, Time>,
+}
 
 /// A round of leader balancing in progress.
 struct Balancing {
@@ -81,8 +91,7 @@ pub(crate) struct Leadership {
     /// Accounts that join `observed_accounts` at the given time.
     observed_from: BTreeMap<String, Time>,
     balancing: Option<Balancing>,
-    /// While a route of this server is broken: when it next transfers groups.
-    broken_route_due: Option<Time>,
+    broken_route: Option<BrokenRoute>,
 }
 
 impl Leadership {
@@ -259,19 +268,23 @@ impl Leadership {
     /// Hands groups over while this server lacks the route to a server that runs, whose clients
     /// cannot reach its leaders. RAFT notices that only in the groups that both are in.
     pub(crate) fn tick_broken_route(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
-        // A stalled disk is left to RAFT, which compares it with those of the followers.
-        if !cx.nodes.is_impaired(cx.own) || cx.out.has_stalled_disk() {
-            self.broken_route_due = None;
+        if !has_broken_route(cx) {
+            self.broken_route = None;
             return;
         }
-        let due = self.broken_route_due.get_or_insert(cx.time + BROKEN_ROUTE_INTERVAL);
-        if cx.time < *due {
+        let round_due = cx.time + BROKEN_ROUTE_INTERVAL;
+        let route = self
+            .broken_route
+            .get_or_insert(BrokenRoute { round_due, transferred: BTreeMap::new() });
+        if cx.time < route.round_due {
             return;
         }
-        *due = cx.time + BROKEN_ROUTE_INTERVAL;
+        route.round_due = round_due;
+        route.transferred.retain(|_, at| cx.time < *at + BROKEN_ROUTE_RETRY);
 
         let led = assets.registry().iter().filter(|(_, group)| group.leads.is_some());
         let mut led: Vec<GroupId> = led.map(|(id, _)| id).collect();
+        led.retain(|id| !route.transferred.contains_key(id));
         led.sort_by_cached_key(|id| !assets.replicas().has_clients(*id, cx.time));
 
         let with_successor = |id| {
@@ -287,6 +300,7 @@ impl Leadership {
             cx.out.log(Level::Warn, &text);
         }
         for (id, peer) in transfers {
+            route.transferred.insert(id, cx.time);
             assets.transfer(id, Some(peer), cx);
         }
     }
@@ -366,6 +380,15 @@ impl Leadership {
         balancing.until = now + BALANCE_FOR;
         ids.into_iter().for_each(|id| assets.transfer(id, Some(peer), cx));
     }
+}
+
+/// Whether this server is impaired because it misses another of its cluster. A stalled disk is left
+/// to RAFT, which compares it with those of the followers.
+fn has_broken_route(cx: &ClusterContext<'_>) -> bool {
+    let is_near = |peer| cx.nodes.get(peer).is_none_or(|node| node.cluster == cx.settings.cluster);
+    cx.nodes.is_impaired(cx.own)
+        && !cx.out.has_stalled_disk()
+        && cx.meta_members().iter().any(|peer| is_near(*peer) && is_missing(*peer, cx))
 }
 
 /// Whether this server has handed a group over whose successor can be elected, but has committed

@@ -233,7 +233,7 @@ pub(super) fn report_impaired(peer: PeerId, cx: &mut ClusterContext<'_>) {
 }
 
 /// Whether a server is down or out of reach. One of ours in lame duck mode is neither.
-pub(super) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
+pub(crate) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
     let is_running_go = cx.nodes.get(peer).is_some_and(|node| node.is_go && node.online);
     peer != cx.own && !is_running_go && !cx.has_extensions(peer)
 }

@@ -41,7 +41,7 @@ const MAX_LIST_BYTES: usize = 256 << 10;
 /// What a shard sends in lists for one account. A small request repeats a whole list, on the route
 /// that all RAFT groups use.
 const MAX_BYTES_PER_SECOND: u64 = 2 << 20;
-/// Longer than a leader takes to find that a route is broken, and to hand over.
+/// Longer than a leader takes to find that a route is broken.
 const STRANDED_FOR: Time = Time::from_secs(15);
 
 /// The subject on which a server gets the lists.
@@ -79,7 +79,10 @@ impl StrandedPulls {
         open: Vec<OpenPull>,
         cx: &ClusterContext<'_>,
     ) {
-        self.stranded.retain(|(at, _)| cx.time < *at + STRANDED_FOR);
+        if !cx.nodes.is_impaired(cx.own) {
+            self.stranded.retain(|(at, _)| cx.time < *at + STRANDED_FOR);
+        }
+
         let earlier = std::mem::replace(&mut self.open, open);
         let members = cx.groups.peers(id);
         let is_lost = |peer: &PeerId| !members.contains(peer) && !cx.has_extensions(*peer);
