@@ -214,8 +214,9 @@ fn a_single_server_starts_on_a_disk_that_has_filled_since_a_power_loss() {
     cluster.add_stream(json!({ "num_replicas": 1 }));
     let disk = cluster.synced_disk(0).clone();
     disk.set_reports_room(true);
-    for _ in 0..3 {
-        cluster.send_large("s.a", 1);
+    // Each is small enough to be synced only in the journal.
+    for _ in 0..10 {
+        assert_eq!(error_code(&cluster.send("s.a", "", &"x".repeat(30_000))), 0);
     }
 
     cluster.kill(0, false);
@@ -225,5 +226,5 @@ fn a_single_server_starts_on_a_disk_that_has_filled_since_a_power_loss() {
 
     cluster.start(0);
     assert!(cluster.runs(0));
-    assert_eq!(cluster.api(0, "STREAM.INFO.S", "")["state"]["messages"], 3);
+    assert_eq!(cluster.api(0, "STREAM.INFO.S", "")["state"]["messages"], 10);
 }

@@ -204,7 +204,8 @@ fn with_overwritten_keys() -> TestCluster {
     cluster.compact_logs();
     (0..20).for_each(|key| drop(cluster.ask(0, &format!("s.{key}"), "new")));
     for server in 0..3 {
-        cluster.write_back(server, &["S"], |path| path.contains("/streams/"));
+        // With the directories above it, or the power loss could take the whole store.
+        cluster.write_back(server, &["S"], |path| path == "/js" || path.starts_with("/js/A"));
         cluster.kill(server, true);
     }
     (0..3).for_each(|server| cluster.start(server));
