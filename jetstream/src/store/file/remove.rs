@@ -344,6 +344,11 @@ impl FileStore {
             // The message may have been the subject's last in this block.
             info.last = LAST_BLOCK_IS_BOUND;
         }
+
+        // Otherwise the next put of a key would search all blocks since the value that went now.
+        if info.total == 1 && info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {
+            info.first_block = info.last_block;
+        }
         if info.total == 0 {
             self.subjects.delete(subject);
         }

@@ -20,6 +20,30 @@ fn last_message_of_a_wildcard_loads_its_block_only() {
 }
 
 #[test]
+fn a_put_reads_no_block_between_the_earlier_values_of_its_key() {
+    for reopens in [false, true] {
+        let mut rig = Rig::small(4 << 10, |config| {
+            config.max_msgs_per_subject = 1;
+            config.discard = crate::config::DiscardPolicy::New;
+        });
+        for key in 0..1_000 {
+            rig.put(&format!("k.{key}"), &format!("{key:0>100}"));
+        }
+        rig.put("k.1", "second");
+        if reopens {
+            rig.reopen();
+        }
+        rig.unload();
+
+        let before = rig.disk.bytes_read();
+        rig.put("k.1", "third");
+        let read = rig.disk.bytes_read() - before;
+        assert!(read < 10_000, "{read} bytes");
+        assert_eq!(rig.state().messages, 1_000);
+    }
+}
+
+#[test]
 fn search_skips_blocks_that_cannot_match() {
     for (even, from) in [("a", 0), ("c", 0), ("a", 3), ("c", 3)] {
         for wanted in [filter("b"), SubjectFilter::any(["b", "d"])] {
