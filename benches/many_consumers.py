@@ -94,7 +94,7 @@ class Run:
         self.running, self.options = running, options
         self.consumers, self.streams = range(options.count), range(-(-options.count // OF_A_STREAM))
         self.empty_kib = running.resident_kib()
-        self.created_at, self.elections = None, 0
+        self.elections = 0
 
     def new_elections(self):
         """The elections that consumers have completed since the last call."""
@@ -120,7 +120,6 @@ class Run:
                 seconds, repeated = connection.for_each(what, numbers, send, in_flight=self.options.in_flight)
                 print(f"{len(numbers)} {what} created in {seconds:.1f} s, {len(numbers) / seconds:.0f} a second, "
                       f"with {self.running.cpu_seconds() - cpu:.1f} s of CPU; {repeated} requests repeated")
-        self.created_at = time.monotonic()
         print(f"{self.new_elections()} elections")
 
     def idle(self):
@@ -156,7 +155,6 @@ class Run:
     def kill(self):
         # The clients are on the first server.
         victim, in_use = 1, self.consumers[:: max(1, len(self.consumers) // IN_USE)]
-        time.sleep(max(0, self.created_at + self.options.unused_seconds - FALL_ASLEEP_SECONDS - time.monotonic()))
         with self.connect() as connection:
             led = leaders_of(connection, in_use).count(f"n{victim}")
 
@@ -214,7 +212,6 @@ def main():
     parser.add_argument("--exchange", metavar="OTHER_BINARY")
     parser.add_argument("--in-flight", type=int, default=256, help="creations that are asked for at once (256)")
     parser.add_argument("--idle-seconds", type=float, default=10, help="to settle, and again to measure (10)")
-    parser.add_argument("--unused-seconds", type=float, default=65, help="from the creation to the kill; dormancy needs 60 (65)")
     parser.add_argument("--down-seconds", type=float, default=10, help="from the kill to the start (10)")
     parser.add_argument("--restarts", type=int, choices=(1, 2, 3), default=3, help="servers in the restart phase (3)")
     parser.add_argument("--timeout", type=float, default=1800, help="seconds for each step (1800)")

@@ -1,8 +1,8 @@
 //! Elections: campaigning, voting, rescue.
 //!
 //! Unlike in the Go server, a candidate repeats its request within the term, and a term that can no
-//! longer be won is given up at once, so that a lost message or a split vote costs less than a
-//! second.
+//! longer be won or has two candidates is given up early, so that a lost message or a split vote
+//! costs less than a second.
 //!
 //! Before a member raises its term, a majority must tell it that they have no leader either: the
 //! pre-vote of Ongaro's thesis, section 9.6. So a server that returns from a partition or a pause
@@ -447,9 +447,20 @@ impl Raft {
             // keep trying.
             self.refusing_since.get_or_insert(request.term);
             self.campaign(now);
+        } else if self.outranks_rival(&request) {
+            // The member that could decide between the two may be the leader that has just died.
+            self.campaign(now);
         }
         let response = refuse(self.hard_state.term, self.id, self.votes_empty());
         effects.messages.push(Outgoing::VoteResponse { to: reply, response });
+    }
+
+    /// Whether this member is a candidate in the term of `rival`, and the one of the two that tries
+    /// again. If both did, slow disks could split their votes again and again.
+    fn outranks_rival(&self, rival: &VoteRequest) -> bool {
+        matches!(self.role, Role::Candidate(_))
+            && rival.term == self.hard_state.term
+            && (self.log.last(), self.id) > (rival.last, rival.candidate)
     }
 
     pub(super) fn on_vote_response(

@@ -44,6 +44,22 @@ fn all_members_apply_what_the_leader_proposes_in_its_order() {
 }
 
 #[test]
+fn a_split_vote_of_two_survivors_does_not_wait_for_the_dead_member() {
+    let mut group = Group::new(3);
+    group.run(SECOND);
+    let survivors = group.followers();
+    group.stop(group.leader().unwrap());
+
+    // Both time out before either hears of the other.
+    group.now += 10 * SECOND;
+    survivors.iter().for_each(|at| group.step(*at, Input::Time));
+    assert_eq!(group.states(), [State::Candidate; 2]);
+
+    group.run(SECOND);
+    assert_eq!(group.leader(), Some(survivors[1]));
+}
+
+#[test]
 fn a_member_that_was_away_gets_what_it_missed() {
     for new_leader in [false, true] {
         let mut group = Group::new(3);
