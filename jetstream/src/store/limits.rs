@@ -1,6 +1,8 @@
-//! The limits by which a store removes old messages when it stores new ones.
+//! The limits by which a store removes old messages when it stores new ones, or refuses those.
 
 use crate::config::{DiscardPolicy, StreamConfig};
+use crate::headers;
+use crate::store::error::{StoreError, StoreResult};
 use serde::{Deserialize, Serialize};
 
 /// The limits by count and size that remove messages; 0 for none.
@@ -53,6 +55,66 @@ impl Limits {
             bytes: higher(self.bytes, other.bytes),
             per_subject: higher(self.per_subject, other.per_subject),
         }
+    }
+}
+
+/// What a stream holds when a message arrives.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Held {
+    pub messages: u64,
+    pub bytes: u64,
+    /// Messages with the subject of the new one.
+    pub of_subject: u64,
+}
+
+/// How a message fits into a stream that discards new messages. Both stores and the leader of a
+/// replicated stream decide by it.
+#[derive(Clone, Copy, Debug)]
+#[must_use = "the message may still be refused by `confirm`"]
+pub(crate) struct Admission {
+    replaces: bool,
+    /// The bytes that the replaced message must free, if the stream is too full for both.
+    needed_bytes: Option<u64>,
+}
+
+impl Admission {
+    /// Checks a message of `size` bytes against all limits that need no read.
+    pub(crate) fn check(
+        config: &StreamConfig,
+        held: Held,
+        header: &[u8],
+        size: u64,
+    ) -> StoreResult<Admission> {
+        let replaces = limit(config.max_msgs_per_subject).is_some_and(|max| held.of_subject >= max);
+        if replaces
+            && config.discard_new_per_subject
+            && !headers::has_value(header, headers::ROLLUP)
+        {
+            return Err(StoreError::MaxMessagesPerSubject);
+        }
+        if !replaces && limit(config.max_msgs).is_some_and(|max| held.messages >= max) {
+            return Err(StoreError::MaxMessages);
+        }
+        let is_full =
+            limit(config.max_bytes).is_some_and(|max| held.bytes.saturating_add(size) > max);
+        if is_full && !replaces {
+            return Err(StoreError::MaxBytes);
+        }
+        Ok(Admission { replaces, needed_bytes: is_full.then_some(size) })
+    }
+
+    /// Completes the check, and returns whether the message replaces the oldest of its subject.
+    /// `oldest_size` reads the size of that one, and is called only if the stream is full.
+    pub(crate) fn confirm(
+        self,
+        oldest_size: impl FnOnce() -> StoreResult<u64>,
+    ) -> StoreResult<bool> {
+        if let Some(needed) = self.needed_bytes
+            && oldest_size()? < needed
+        {
+            return Err(StoreError::MaxBytes);
+        }
+        Ok(self.replaces)
     }
 }
 

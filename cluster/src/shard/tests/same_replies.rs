@@ -2,7 +2,7 @@
 
 use super::script::error_code;
 use super::test_cluster::TestCluster;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Error code, subject and body, in the order in which they are sent. `!` before a subject requires
@@ -124,4 +124,26 @@ fn valid_and_malformed_requests_get_the_same_replies_alone_and_clustered() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// A leader let a message replace a smaller one in a full stream, which so grew past `max_bytes`.
+#[test]
+fn values_that_grow_and_shrink_in_a_full_bucket_get_the_same_replies_alone_and_clustered() {
+    let puts: Vec<_> =
+        (0..60).map(|n| (format!("s.{}", n % 5), "x".repeat(n * 37 % 200))).collect();
+    let puts: Vec<_> = puts.iter().map(|(key, value)| (key.as_str(), "", value.as_str())).collect();
+    for (storage, history) in [("file", 1), ("file", 2), ("memory", 1), ("memory", 2)] {
+        let [alone, clustered] =
+            [TestCluster::standalone(), TestCluster::new(3)].map(|mut server| {
+                let replicas = server.servers();
+                server.add_stream(json!({
+                    "storage": storage, "num_replicas": replicas, "discard": "new",
+                    "max_bytes": 600 * history, "max_msgs_per_subject": history,
+                }));
+                let codes: Vec<u64> = server.send_all(&puts).iter().map(error_code).collect();
+                (codes, server.api(0, "STREAM.INFO.S", "")["state"]["bytes"].clone())
+            });
+        assert!(alone.0.contains(&10077), "{storage} {history}");
+        assert_eq!(alone, clustered, "{storage} {history}");
+    }
 }

@@ -9,10 +9,9 @@ use super::append::HeldBefore;
 use super::record::DEPENDENT_TIME;
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
 use crate::config::DiscardPolicy;
-use crate::headers;
-use crate::store::error::{StoreError, StoreResult};
+use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
-use crate::store::limits::{Limits, limit};
+use crate::store::limits::{Admission, Held, Limits, limit};
 use crate::store::{DiscardNewCheck, NewMessage, StoreEffect};
 
 /// The maximum number of messages that a lowered limit removes one by one; more are removed in one
@@ -32,40 +31,17 @@ impl FileStore {
             return Ok(false);
         }
 
-        let mut replacing = false;
-        if let Some(max) = limit(self.config.max_msgs_per_subject)
-            && !message.subject.is_empty()
-        {
-            let held = self.subjects.find(message.subject).map_or(0, |info| info.total);
-            if held + 1 > max {
-                if self.config.discard_new_per_subject
-                    && !headers::has_value(message.header, headers::ROLLUP)
-                {
-                    return Err(StoreError::MaxMessagesPerSubject);
-                }
-                replacing = true;
-            }
-        }
-
-        if limit(self.config.max_msgs).is_some_and(|max| self.totals.messages >= max) && !replacing
-        {
-            return Err(StoreError::MaxMessages);
-        }
-
-        if limit(self.config.max_bytes).is_some_and(|max| self.totals.bytes + len > max) {
-            if !replacing {
-                return Err(StoreError::MaxBytes);
-            }
-            let oldest = self.first_of_subject(message.subject, 0)?;
-            let freed = match oldest {
-                Some(seq) => self.record_len(seq)?,
-                None => 0,
-            };
-            if freed < len {
-                return Err(StoreError::MaxBytes);
-            }
-        }
-        Ok(replacing)
+        let of_subject = if self.config.max_msgs_per_subject > 0 && !message.subject.is_empty() {
+            self.subjects.find(message.subject).map_or(0, |info| info.total)
+        } else {
+            0
+        };
+        let held = Held { messages: self.totals.messages, bytes: self.totals.bytes, of_subject };
+        let admission = Admission::check(&self.config, held, message.header, len)?;
+        admission.confirm(|| match self.first_of_subject(message.subject, 0)? {
+            Some(seq) => self.record_len(seq),
+            None => Ok(0),
+        })
     }
 
     /// Whether the stream has more messages or bytes than `limits` allow.

@@ -19,14 +19,13 @@ mod subjects;
 
 use crate::backup::{Frozen, FrozenMessages};
 use crate::config::{DiscardPolicy, StorageType, StreamConfig};
-use crate::headers;
 use crate::schedules::Schedules;
 use crate::store::age::{AgeExpiry, AgeRule};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
-use crate::store::limits::limit;
+use crate::store::limits::{Admission, Held, limit};
 use crate::store::markers::MarkerProposals;
 use crate::store::message::StoredMessage;
 use crate::store::read_budget::ReadMeter;
@@ -168,32 +167,13 @@ impl MemoryStore {
             return Ok(());
         }
 
-        let held = self.subjects.find(message.subject).filter(|_| !message.subject.is_empty());
-        let full = held.filter(|subject| {
-            self.max_per_subject().is_some_and(|limit| subject.messages >= limit)
-        });
-        if full.is_some()
-            && self.config.discard_new_per_subject
-            && !headers::has_value(message.header, headers::ROLLUP)
-        {
-            return Err(StoreError::MaxMessagesPerSubject);
-        }
-
-        let over_count = limit(self.config.max_msgs).is_some_and(|limit| self.slots.len() >= limit);
-        if over_count && full.is_none() {
-            return Err(StoreError::MaxMessages);
-        }
-        let over_bytes = limit(self.config.max_bytes)
-            .is_some_and(|limit| self.bytes.saturating_add(bytes) > limit);
-        if over_bytes {
-            // The subject's oldest message will be removed, and that must free enough room.
-            let freed = full
-                .and_then(|subject| self.slots.get(subject.first))
-                .map(|slot| Record(&slot.record).accounted_size());
-            if freed.is_none_or(|freed| freed < bytes) {
-                return Err(StoreError::MaxBytes);
-            }
-        }
+        let subject = self.subjects.find(message.subject).filter(|_| !message.subject.is_empty());
+        let of_subject = subject.map_or(0, |subject| subject.messages);
+        let held = Held { messages: self.slots.len(), bytes: self.bytes, of_subject };
+        Admission::check(&self.config, held, message.header, bytes)?.confirm(|| {
+            let oldest = subject.and_then(|subject| self.slots.get(subject.first));
+            Ok(oldest.map_or(0, |slot| Record(&slot.record).accounted_size()))
+        })?;
         Ok(())
     }
 

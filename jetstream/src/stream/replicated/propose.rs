@@ -8,13 +8,14 @@
 use super::{BatchPosition, Change, ReplicatedMessage, StoreRules, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
-use crate::store::error::StoreError;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
-use crate::store::limits::{Limits, limit};
+use crate::store::filter::SubjectFilter;
+use crate::store::limits::{Admission, Held, Limits, limit};
 use crate::store::{Access, Cause};
 use crate::stream::apply::{BatchMember, StorePosition};
 use crate::stream::batch::FastReply;
-use crate::stream::check::Proposal;
+use crate::stream::check::{Proposal, unreadable};
 use crate::stream::message::{Inbound, Published, SubscriptionId};
 use crate::stream::publish_headers::{PublishHeaders, expected_sequence, given};
 use crate::stream::{Stream, rules};
@@ -368,10 +369,14 @@ impl Stream {
     }
 
     /// Whether the check of a message must wait for a block. What it displaces is loaded when it is
-    /// applied.
+    /// applied, unless the check needs its size.
     fn check_must_load(&mut self, message: &Inbound) -> bool {
         let access = self.access_of(&message.subject, &message.header, &message.payload);
-        self.must_load(access.filter(|it| matches!(it, Access::Publish { last_of: Some(_), .. })))
+        let Some(Access::Publish { bytes, last_of, .. }) = &access else { return false };
+        let is_full = self.config.discard == DiscardPolicy::New
+            && limit(self.config.max_bytes)
+                .is_some_and(|max| self.store.fast_state().bytes + *bytes > max);
+        (is_full || last_of.is_some()) && self.must_load(access)
     }
 
     /// Tells the publishers of queued messages that this server does not lead any more. Those
@@ -669,27 +674,35 @@ impl Stream {
         if self.config.discard != DiscardPolicy::New {
             return Ok(());
         }
-        let full = |error: StoreError| Err(ErrorKind::StreamStoreFailed.with(error));
-        if let Some(max) = limit(self.config.max_msgs_per_subject) {
-            let totals = self
-                .store
-                .subjects_totals(&proposal.subject)
-                .map_err(|error| ErrorKind::StreamStoreFailed.with(error))?;
-            if totals.iter().any(|(_, messages)| *messages >= max) {
-                let is_refused =
-                    self.config.discard_new_per_subject && given(fields.rollup).is_none();
-                // Otherwise it replaces a message, and needs no room of its own.
-                return if is_refused { full(StoreError::MaxMessagesPerSubject) } else { Ok(()) };
-            }
-        }
+        // Storing may raise the TTL, which changes the header's length.
+        let (_, header) = self.time_to_live(&fields, &proposal.header)?;
+        let checked = self.check_discard_new(proposal, &header);
+        checked.map_err(|error| unreadable(error, &*self.store))
+    }
 
+    /// Makes the store's check for a stream that discards new messages, which replicas skip.
+    fn check_discard_new(&mut self, proposal: &Proposal, header: &[u8]) -> StoreResult<()> {
+        let storage = self.config.storage;
+        let subject: &[u8] = &proposal.subject;
+        let stored_size = |header: &[u8], payload: &[u8]| {
+            rules::stored_size(storage, subject.len(), header.len(), payload.len())
+        };
+
+        let of_subject = if self.config.max_msgs_per_subject > 0 {
+            let totals = self.store.subjects_totals(subject)?;
+            totals.iter().find(|(other, _)| **other == *subject).map_or(0, |(_, count)| *count)
+        } else {
+            0
+        };
         let state = self.store.fast_state();
-        if limit(self.config.max_msgs).is_some_and(|max| state.messages >= max) {
-            return full(StoreError::MaxMessages);
-        }
-        if limit(self.config.max_bytes).is_some_and(|max| state.bytes + size > max) {
-            return full(StoreError::MaxBytes);
-        }
+        let held = Held { messages: state.messages, bytes: state.bytes, of_subject };
+
+        let size = stored_size(header, &proposal.payload);
+        Admission::check(&self.config, held, header, size)?.confirm(|| {
+            let filter = SubjectFilter::Literal(subject.into());
+            let oldest = self.store.load_next(&filter, state.first_seq)?.found();
+            Ok(oldest.map_or(0, |oldest| stored_size(oldest.header(), oldest.payload())))
+        })?;
         Ok(())
     }
 
