@@ -1,7 +1,7 @@
 //! Atomic batches: staged message by message, checked and stored together.
 
 use super::MAX_ID_LEN;
-use super::staged::Staged;
+use super::staged::{Staged, committed_header};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
 use crate::config::StorageType;
@@ -462,7 +462,7 @@ impl Stream {
                         Err(error) => self.refuse_batch(id, reply, error),
                     };
                 }
-                match self.end_checking(staged, proposals, *end, reply) {
+                match self.end_checking(staged, proposals, reply) {
                     Ok(storing) => storing,
                     Err(error) => return self.refuse_batch(id, reply, error),
                 }
@@ -555,7 +555,8 @@ impl Stream {
             return Err(self.refuse(reply, ErrorKind::AtomicPublishIncompleteBatch.into()));
         };
         let last = if end == End::Without { last.saturating_sub(1) } else { last };
-        Ok(Phase::Checking { staged: Box::default(), proposals: Vec::new(), last })
+        let staged = Box::new(Staged::new((end == End::Without).then_some(last)));
+        Ok(Phase::Checking { staged, proposals: Vec::new(), last })
     }
 
     /// Checks one message of a batch. `None` if a subject's last message must be looked up first,
@@ -606,7 +607,6 @@ impl Stream {
         &mut self,
         staged: &Staged,
         proposals: &mut Vec<Proposal>,
-        end: End,
         reply: &Bytes,
     ) -> Result<Phase, ApiError> {
         // Check the account's limit once for the whole batch, so that the limit cannot cut it
@@ -616,9 +616,6 @@ impl Stream {
         self.context.resources.account_allows(storage, replicas, staged.bytes())?;
         if let Some(last) = proposals.last_mut() {
             last.reply = reply.clone();
-            if end == End::Without {
-                last.header = committed_header(&last.header);
-            }
         }
         let proposals = std::mem::take(proposals).into_iter();
         Ok(Phase::Storing { proposals, published: Published::Handled })
@@ -727,11 +724,4 @@ impl Stream {
         let hash = given(fields.batch_id).map(|id| short_hash(&String::from_utf8_lossy(id)));
         Ok(hash.zip(fields.batch_sequence.and_then(number)))
     }
-}
-
-/// Adds the commit header to the batch's last stored message.
-fn committed_header(header: &[u8]) -> Bytes {
-    let mut header = header.to_vec();
-    headers::append(&mut header, headers::BATCH_COMMIT, "1");
-    header.into()
 }

@@ -25,6 +25,8 @@ pub(super) struct Staged {
     expected: HashMap<Bytes, u64, ahash::RandomState>,
     messages: u64,
     bytes: u64,
+    /// The batch sequence of the message that gets the commit header, if it comes without one.
+    gets_commit: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,6 +36,11 @@ struct Subject {
 }
 
 impl Staged {
+    /// No messages yet. The one with the batch sequence `gets_commit` is given the commit header.
+    pub(super) fn new(gets_commit: Option<u64>) -> Staged {
+        Staged { gets_commit, ..Staged::default() }
+    }
+
     /// Whether the last sequence of the publisher's expected subject was already looked up.
     pub(super) fn knows_last(&self, fields: &PublishHeaders<'_>) -> bool {
         given(fields.expected_subject).is_some_and(|subject| self.expected.contains_key(subject))
@@ -47,7 +54,7 @@ impl Staged {
 
 impl Stream {
     /// Checks a message that comes after those in `staged`, and adds it to them. Its subject must
-    /// be transformed already.
+    /// be transformed already. The caller must not change the result: the limits hold for its size.
     pub(super) fn check_staged(
         &mut self,
         staged: &mut Staged,
@@ -104,6 +111,11 @@ impl Stream {
                     }
                 }
             }
+        }
+
+        if staged.gets_commit == Some(staged.messages + 1) {
+            proposal.header = committed_header(&proposal.header);
+            self.check_record(&proposal)?;
         }
 
         self.check_staged_rollup(staged, &fields, &proposal)?;
@@ -234,4 +246,11 @@ fn check_ttl(fields: &PublishHeaders<'_>, config: &StreamConfig) -> Result<(), A
         return Err(ErrorKind::MessageTtlDisabled.into());
     }
     ttl.map(|_| ())
+}
+
+/// Adds the commit header to the batch's last stored message.
+pub(super) fn committed_header(header: &[u8]) -> Bytes {
+    let mut header = header.to_vec();
+    headers::append(&mut header, headers::BATCH_COMMIT, "1");
+    header.into()
 }

@@ -409,6 +409,23 @@ fn raised_ttl_counts_towards_the_size_of_a_batch() {
     assert_eq!(bytes_stored(needed - 1), 0);
 }
 
+/// `eob` added its header after the limits were checked, and the store refused the last message.
+#[test]
+fn batch_is_whole_or_absent_at_every_max_bytes() {
+    for (end, count) in [("1", 3), ("eob", 2)] {
+        let mut is_stored = false;
+        for max_bytes in 100..300 {
+            let mut bench =
+                Bench::new(StreamConfig { discard: DiscardPolicy::New, max_bytes, ..atomic() });
+            add(&mut bench, "b", 1, &[]);
+            add(&mut bench, "b", 2, &[]);
+            is_stored = add(&mut bench, "b", 3, &[(COMMIT, end)]).contains(r#""count""#);
+            assert_eq!(bench.held().len(), if is_stored { count } else { 0 }, "{end} {max_bytes}");
+        }
+        assert!(is_stored, "{end}");
+    }
+}
+
 #[test]
 fn batch_is_not_acknowledged_after_the_store_refused_a_message() {
     let mut bench = Bench::new(atomic());
