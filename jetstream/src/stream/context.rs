@@ -92,7 +92,7 @@ impl Resources for Unlimited {
 pub trait StagingArea: Send {
     /// An empty store for the batch whose id has this hash. Messages must survive a crash of the
     /// server where the stream is in files, so that a batch that was half moved over when it
-    /// crashed can be completed (see [`Stream::recover_batch`](super::Stream::recover_batch)).
+    /// crashed can be completed (see [`Stream::finish_batch`](super::Stream::finish_batch)).
     ///
     /// # Errors
     /// The store cannot be created.

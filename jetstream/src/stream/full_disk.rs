@@ -84,7 +84,7 @@ impl Stream {
         if self.write_error().is_some() {
             self.failure.set_error(None);
             self.outbox.resume();
-            if let Err(error) = self.record_last_message().and_then(|()| self.end_batch(now)) {
+            if let Err(error) = self.record_last_message().and_then(|()| self.resume_batch(now)) {
                 self.store_failed(error);
                 return;
             }
@@ -119,22 +119,5 @@ impl Stream {
             self.outbox.stored(message.sequence(), message.subject_bytes());
         }
         Ok(())
-    }
-
-    /// Stores the rest of a batch that the disk had no room for.
-    fn end_batch(&mut self, now: Timestamp) -> StoreResult<()> {
-        let Some((_, stored)) = self.unfinished_batch()? else { return Ok(()) };
-        let Some(mut stage) = self.atomic.take_last_committed() else { return Ok(()) };
-        let ended = self.recover_batch(&mut *stage, stored, now);
-        self.atomic.keep_until(self.last_sequence, stage);
-        match ended {
-            // As at a start, a limit that refuses the rest does not stop the stream.
-            Err(StoreError::Other(reason)) if self.write_error().is_none() => {
-                let label = format!("'{} > {}'", self.context.account, self.config.name);
-                self.warn(format!("Error recovering a batch of stream {label}: {reason}"));
-                Ok(())
-            }
-            ended => ended.map(|_| ()),
-        }
     }
 }

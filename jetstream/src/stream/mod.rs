@@ -3,7 +3,7 @@
 //! A [`Stream`] owns its store and all state that decides what is stored. It does no I/O of its
 //! own. Its driver
 //! 1. creates it over a store with [`Stream::new`], then calls [`Stream::start`], and
-//!    [`Stream::recover_batch`] if [`Stream::unfinished_batch`] returns a batch;
+//!    [`Stream::finish_batch`];
 //! 2. passes published messages to [`Stream::start_publish`], deliveries for its mirror and sources
 //!    to [`Stream::received`], and API requests to the corresponding methods;
 //! 3. calls [`Stream::tick`] once [`Stream::next_deadline`] has passed;

@@ -584,7 +584,7 @@ impl Hosting {
 
         if consumers.is_empty() {
             cx.with_stream(stream, StreamEntry::begin_stream);
-            cx.with_stream(stream, StreamEntry::skip_lost_sequences);
+            cx.with_stream(stream, StreamEntry::recover_last_writes);
         } else {
             cx.changes.push_reopening(stream, consumers);
         }

@@ -10,7 +10,6 @@ use crate::config::{StorageType, StreamConfig, StreamMeta};
 use crate::disk::if_exists;
 use crate::shard::api::announce::{RemovalReply, ReplyTo};
 use crate::shard::assets::create::NewStream;
-use crate::shard::assets::staging::FileStaging;
 use crate::shard::recovery::opened::Opened;
 use crate::shard::{ConsumerId, Host, Level, Shard, StreamId, StreamKey, Unusable};
 use crate::store::error::StoreError;
@@ -96,11 +95,7 @@ impl Shard {
         })?;
 
         let ids = opened.take_ids(account, &config.name);
-        let id = self.add_stream(new(config), (store, ids), now, out, |entry, cx| {
-            if !is_replica {
-                FileStaging::new(cx.files, account, &dir, now).recover(&mut entry.stream, cx.out);
-            }
-        });
+        let id = self.add_stream(new(config), (store, ids), now, out, |_, _| {});
         Poll::Ready(Ok((id, false)))
     }
 

@@ -7,7 +7,7 @@ use crate::shard::recovery::paths;
 use crate::shard::{Files, Host, Level};
 use crate::store::Store;
 use crate::store::error::StoreResult;
-use crate::store::file::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE};
+use crate::store::file::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE, disk_error};
 use crate::stream::Stream;
 use crate::stream::context::StagingArea;
 use crate::util::time::{DateTime, Timestamp};
@@ -32,14 +32,25 @@ impl FileStaging {
         FileStaging { files: files.clone(), account: account.to_owned(), dir, now }
     }
 
+    /// Completes the batch that a stream was committing when the server stopped.
+    pub(crate) fn finish_batch(&mut self, stream: &mut Stream) -> StoreResult<()> {
+        let now = self.now;
+        stream.finish_batch(|hash| self.open_existing(hash), now)
+    }
+
+    fn open_existing(&mut self, hash: &str) -> StoreResult<Option<Box<dyn Store>>> {
+        let dir = self.dir.join(hash);
+        match self.files.disk().try_exists(&dir) {
+            Ok(true) => self.open(hash).map(Some),
+            Ok(false) => Ok(None),
+            Err(error) => Err(disk_error("stat", &dir, &error)),
+        }
+    }
+
     /// Completes the batch that a stream was committing when the server stopped, and drops other
     /// ones.
     pub(crate) fn recover(mut self, stream: &mut Stream, out: &mut dyn Host) {
-        let finished = stream.unfinished_batch().and_then(|unfinished| {
-            let Some((hash, stored)) = unfinished else { return Ok(()) };
-            stream.recover_batch(&mut *self.open(&hash)?, stored, self.now).map(drop)
-        });
-        if let Err(error) = finished {
+        if let Err(error) = self.finish_batch(stream) {
             // The stage is kept: the next start may be able to read it to its end.
             let label = format!("'{} > {}'", self.account, stream.config().name);
             out.log(Level::Warn, &format!("  Error recovering a batch of stream {label}: {error}"));
@@ -72,6 +83,51 @@ impl StagingArea for FileStaging {
 mod tests {
     use crate::disk::Fault;
     use crate::shard::tests::*;
+
+    /// Publishes the batch `b`. Each message fills a block of a stream with a low `max_bytes`.
+    fn publish_batch(bench: &mut Bench, subjects: &[&str]) {
+        for (n, subject) in (1..).zip(subjects) {
+            let commit = if n == subjects.len() { "Nats-Batch-Commit: 1\r\n" } else { "" };
+            let header =
+                format!("NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {n}\r\n{commit}\r\n");
+            bench.publish_in("$G", subject, "", &header, "x".repeat(20_000));
+        }
+    }
+
+    /// A stream whose last sequence had no message was taken for one without an unfinished batch.
+    #[test]
+    fn a_batch_with_unwanted_messages_is_whole_or_absent_after_a_fault_at_any_call() {
+        for fault in [Fault::Crash, Fault::NoSpace] {
+            for step in 0.. {
+                let disk = SimDisk::new(step);
+                let mut bench = Bench::on(Arc::new(disk.clone()));
+                let config = r#","subjects":["a","b"],"retention":"interest","max_bytes":100000"#;
+                bench.create("S", &format!(r#"{config},"allow_atomic":true"#));
+                bench.consumer("S", "c", r#","filter_subject":"a""#);
+                // This one looks unfinished, and must not be completed from the next one's stage.
+                publish_batch(&mut bench, &["a", "b"]);
+                bench.settle();
+
+                let fails_at = disk.calls() + step;
+                disk.set_fault(fails_at, fault);
+                publish_batch(&mut bench, &["a", "b", "a"]);
+                bench.settle();
+                if !disk.is_crashed() {
+                    if disk.calls() <= fails_at {
+                        break;
+                    }
+                    bench.after(2);
+                }
+
+                drop(bench);
+                disk.kill_process();
+                disk.clear_faults();
+                let info = Bench::on(Arc::new(disk)).api("STREAM.INFO.S", "");
+                let held = info["state"]["messages"].as_u64();
+                assert!(matches!(held, Some(1 | 3)), "{fault:?} at {step}: {info}");
+            }
+        }
+    }
 
     /// A batch was half moved into its stream when the power went. A disk that fails while the rest
     /// is moved must not cost the rest: its stage was removed once the start was over.

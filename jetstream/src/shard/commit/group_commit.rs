@@ -11,6 +11,7 @@ use super::reservation::Reservation;
 use crate::config::{PersistMode, StorageType};
 use crate::disk::DiskJob;
 use crate::guarantees::Commit;
+use crate::shard::assets::staging::FileStaging;
 use crate::shard::entry::store_jobs::{Cost, Moment};
 use crate::shard::scheduler::job::Job;
 use crate::shard::scheduler::store_queue::StoreState;
@@ -55,7 +56,7 @@ pub(crate) struct SyncState {
 }
 
 impl SyncState {
-    /// Keeps a sequence for [`StreamEntry::skip_lost_sequences`].
+    /// Keeps a sequence for [`StreamEntry::recover_last_writes`].
     pub(crate) fn record_lost_delivery(&mut self, last: StreamSequence) {
         self.lost_deliveries.push(last);
     }
@@ -310,12 +311,18 @@ impl StreamEntry {
         );
     }
 
-    /// Leaves out the sequences whose messages a power loss or damage may have taken. Call this when
-    /// a stored, unreplicated stream has begun and has completed its last batch.
-    pub fn skip_lost_sequences(&mut self, cx: &mut ShardContext<'_>) {
+    /// Completes an interrupted batch, then leaves out the sequences whose messages a power loss or
+    /// damage may have taken. Call this when a stored, unreplicated stream has begun: before its
+    /// consumers are open, an interest stream would drop the rest of the batch.
+    pub fn recover_last_writes(&mut self, cx: &mut ShardContext<'_>) {
         self.change_stream(cx, |entry, cx| {
-            let disk = cx.files.disk();
             let dir = cx.files.stream_dir(&entry.account, &entry.name);
+            if !entry.stream.is_replicated() {
+                FileStaging::new(cx.files, &entry.account, &dir, cx.now)
+                    .recover(&mut entry.stream, cx.out);
+            }
+
+            let disk = cx.files.disk();
             match entry.sync.reservation.recover(&**disk, &dir, entry.stream.last_sequence()) {
                 Ok(last) => entry.stream.skip_lost(last, cx.now),
                 Err(error) => drop(entry.stream.store_failed(error.into_lasting())),

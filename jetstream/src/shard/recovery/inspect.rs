@@ -15,7 +15,6 @@ use crate::store::file::encryption::{Cipher, EncryptionConfig};
 use crate::store::file::record::NamedHash;
 use crate::store::file::{FileStore, FileStoreOptions};
 use crate::stream::Stream;
-use crate::stream::context::StagingArea;
 use crate::util::time::Timestamp;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -120,9 +119,9 @@ impl StreamFiles {
     /// # Errors
     /// The rest of the batch cannot be read.
     pub fn finish_batch(&self, stream: &mut Stream, now: Timestamp) -> StoreResult<()> {
-        let Some((hash, stored)) = stream.unfinished_batch()? else { return Ok(()) };
-        let mut stage = FileStaging::new(&self.files, &self.account, &self.dir, now).open(&hash)?;
-        stream.recover_batch(&mut *stage, stored, now).map(drop)
+        // No consumer is open, so any message may be wanted.
+        stream.restart_interest(false);
+        FileStaging::new(&self.files, &self.account, &self.dir, now).finish_batch(stream)
     }
 
     /// Whether a replica ended while it recovered from a power loss, with a [`SavedTail`].

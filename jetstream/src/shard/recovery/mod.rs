@@ -15,7 +15,6 @@ use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
 use super::{Host, Level, Shard, StreamEntry};
 use crate::config::{RetentionPolicy, StreamConfig};
 use crate::shard::assets::create::NewStream;
-use crate::shard::assets::staging::FileStaging;
 use crate::shard::{ShardContext, StreamId};
 use crate::text;
 use crate::util::time::Timestamp;
@@ -44,7 +43,6 @@ pub(crate) struct Recovery {
 
 struct Starting {
     id: StreamId,
-    path: PathBuf,
     consumers: std::vec::IntoIter<FoundConsumer>,
     messages: u64,
 }
@@ -75,11 +73,7 @@ impl Starting {
         }
 
         entry.begin_stream(cx);
-        entry.change_stream(cx, |entry, cx| {
-            FileStaging::new(cx.files, &entry.account, &self.path, cx.now)
-                .recover(&mut entry.stream, cx.out);
-            entry.skip_lost_sequences(cx);
-        });
+        entry.recover_last_writes(cx);
 
         let messages = text::comma(self.messages.cast_signed());
         let label = entry.label();
@@ -314,7 +308,7 @@ impl Shard {
             let count = consumers.len();
             out.log(Level::Info, &format!("  Recovering {count} consumers for stream - {label}"));
         }
-        Some(Starting { id, path, consumers: consumers.into_iter(), messages })
+        Some(Starting { id, consumers: consumers.into_iter(), messages })
     }
 }
 

@@ -1,4 +1,10 @@
 //! Atomic batches: staged message by message, checked and stored together.
+//!
+//! After a crash, the newest message that the stream holds names the batch to complete. Later
+//! members may have left no message: no consumer wanted them, or they have expired. A finished batch
+//! can look the same, and its id can be in use again. So in place of a time, each staged message has
+//! the stream's next sequence, which tells whether a stored message came from this stage. The Go
+//! server ignores that field.
 
 use super::MAX_ID_LEN;
 use super::staged::{Staged, committed_header};
@@ -8,8 +14,9 @@ use crate::config::StorageType;
 use crate::disk::DiskJob;
 use crate::headers;
 use crate::schedules::next_firing;
-use crate::store::error::StoreError;
-use crate::store::{NewMessage, Store};
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::filter::SubjectFilter;
+use crate::store::{DiscardNewCheck, NewMessage, Store};
 use crate::stream::Stream;
 use crate::stream::apply::StorePosition;
 use crate::stream::check::{Proposal, Refusal, without_request_info};
@@ -92,7 +99,20 @@ enum Phase {
     /// The messages are checked in order, up to the batch sequence `last`.
     Checking { staged: Box<Staged>, proposals: Vec<Proposal>, last: u64 },
     /// The checked messages are being stored, or proposed if the stream is replicated.
-    Storing { proposals: std::vec::IntoIter<Proposal>, published: Published },
+    Storing { proposals: std::vec::IntoIter<Proposal>, published: Published, span: Span },
+}
+
+/// The stream sequences of a batch: those after `before`, up to `last`.
+#[derive(Clone, Copy)]
+struct Span {
+    before: StreamSequence,
+    last: StreamSequence,
+}
+
+/// The stage of a batch that has gone into the stream, or a part of which has before a write failed.
+struct Committed {
+    span: Span,
+    store: Box<dyn Store>,
 }
 
 /// The outcome of one commit step.
@@ -112,7 +132,7 @@ pub(in crate::stream) struct AtomicBatches {
     /// No batch times out before this.
     deadline: Option<Timestamp>,
     /// Staging stores of committed batches, to delete once the stream has synced their messages.
-    committed: Vec<(StreamSequence, Box<dyn Store>)>,
+    committed: Vec<Committed>,
     /// Disk jobs that delete staging stores.
     removals: Vec<Arc<DiskJob>>,
 }
@@ -174,20 +194,10 @@ impl AtomicBatches {
         if self.committed.is_empty() {
             return;
         }
-        let done: Vec<_> = self.committed.extract_if(.., |(last, _)| *last <= sequence).collect();
-        for (_, store) in done {
-            self.delete(store);
+        let done: Vec<_> = self.committed.extract_if(.., |it| it.span.last <= sequence).collect();
+        for batch in done {
+            self.delete(batch.store);
         }
-    }
-
-    /// The store of the batch that was committed last.
-    pub(in crate::stream) fn take_last_committed(&mut self) -> Option<Box<dyn Store>> {
-        self.committed.pop().map(|(_, store)| store)
-    }
-
-    /// Keeps the store of a batch until everything up to `last` is durable.
-    pub(in crate::stream) fn keep_until(&mut self, last: StreamSequence, store: Box<dyn Store>) {
-        self.committed.push((last, store));
     }
 
     /// Drops all batches.
@@ -356,7 +366,10 @@ impl Stream {
             ..NewMessage::default()
         };
         // The last message is staged too, so that the stage alone tells that the batch is whole.
-        let stored = batch.store.store_message(staged, now);
+        // See the module for its time.
+        let next = Timestamp::from_nanos(self.last_sequence.next().get().cast_signed());
+        let check = DiscardNewCheck::Skip;
+        let stored = batch.store.store_raw_message(staged, StreamSequence::ZERO, next, check, now);
         while batch.store.poll_effect().is_some() {}
         if !stored.is_ok_and(|stored| stored.sequence.get() == sequence) {
             self.abandon(id, Abandoned::Incomplete, now);
@@ -478,7 +491,7 @@ impl Stream {
             {
                 return CommitStep::Wait;
             }
-            Phase::Storing { proposals, published } => match proposals.next() {
+            Phase::Storing { proposals, published, span } => match proposals.next() {
                 Some(proposal) if !matches!(published, Published::Failed(_)) => {
                     *left = left.saturating_sub(part_cost(&proposal.header, &proposal.payload));
                     let fields = PublishHeaders::parse(&proposal.header);
@@ -495,7 +508,7 @@ impl Stream {
                 }
                 _ => {
                     let published = std::mem::replace(published, Published::Handled);
-                    self.end_storing(id, &published, reply);
+                    self.end_storing(id, *span, &published, reply);
                     return CommitStep::Done(published);
                 }
             },
@@ -617,32 +630,98 @@ impl Stream {
         if let Some(last) = proposals.last_mut() {
             last.reply = reply.clone();
         }
+        let before = self.last_sequence;
+        let last = StreamSequence::new(before.get().saturating_add(proposals.len() as u64));
         let proposals = std::mem::take(proposals).into_iter();
-        Ok(Phase::Storing { proposals, published: Published::Handled })
+        Ok(Phase::Storing { proposals, published: Published::Handled, span: Span { before, last } })
     }
 
-    fn end_storing(&mut self, id: &Bytes, published: &Published, reply: &Bytes) {
+    fn end_storing(&mut self, id: &Bytes, mut span: Span, published: &Published, reply: &Bytes) {
+        let mut is_interrupted = false;
         if let Published::Failed(error) = published {
             self.refuse(reply, ErrorKind::StreamStoreFailed.with(error));
+            is_interrupted = self.store.fast_state().last_seq > span.before;
         }
+        if !is_interrupted {
+            span.last = self.last_sequence;
+        }
+
         if let Some(batch) = self.atomic.open.remove(id) {
             if self.config.storage == StorageType::File {
-                self.atomic.keep_until(self.last_sequence, batch.store);
+                self.atomic.committed.push(Committed { span, store: batch.store });
             } else {
                 self.atomic.delete(batch.store);
             }
         }
     }
 
-    /// Stores the rest of an interrupted commit from its `stage`, and returns the number of
-    /// messages stored. Call at start if [`unfinished_batch`](Stream::unfinished_batch) returns a
-    /// batch. On success all staging stores can be deleted: their messages are durable or were
-    /// never committed.
+    /// Stores the rest of a batch that the disk had no room for.
+    pub(in crate::stream) fn resume_batch(&mut self, now: Timestamp) -> StoreResult<()> {
+        let last = self.last_sequence;
+        if self.is_replicated() {
+            return Ok(());
+        }
+        let Some(mut batch) = self.atomic.committed.pop_if(|it| it.span.last > last) else {
+            return Ok(());
+        };
+
+        let stored = last.get().saturating_sub(batch.span.before.get());
+        let ended = match self.recover_batch(&mut *batch.store, stored, now) {
+            // As at a start, a limit that refuses the rest does not stop the stream.
+            Err(StoreError::Other(reason)) if self.write_error().is_none() => {
+                let label = format!("'{} > {}'", self.context.account, self.config.name);
+                self.warn(format!("Error recovering a batch of stream {label}: {reason}"));
+                batch.span.last = self.last_sequence;
+                Ok(())
+            }
+            ended => ended.map(drop),
+        };
+        self.atomic.committed.push(batch);
+        ended
+    }
+
+    /// Completes the batch whose commit a crash has interrupted, if any. Call this at a start, once
+    /// the stream knows the interest of its consumers. `open` returns the stage with a name, if that
+    /// exists. On success all stages can be deleted: their messages are durable or were never
+    /// committed.
     ///
     /// # Errors
-    /// The stage cannot be read or its messages cannot be stored. The stream then ends with a
-    /// partial batch, and the caller must keep the stage.
-    pub fn recover_batch(
+    /// The stream or the stage cannot be read, or the messages cannot be stored. The stream may then
+    /// end with a partial batch, and the caller must keep the stages.
+    pub fn finish_batch(
+        &mut self,
+        open: impl FnOnce(&str) -> StoreResult<Option<Box<dyn Store>>>,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        if !self.config.allow_atomic || self.config.num_replicas > 1 {
+            return Ok(());
+        }
+        let newest = self.store.load_previous(&SubjectFilter::All, self.last_sequence)?;
+        let Some(newest) = newest.found() else { return Ok(()) };
+        let fields = PublishHeaders::parse(newest.header());
+        let member = given(fields.batch_id).zip(fields.batch_sequence.and_then(number));
+        let (Some((id, member)), None) = (member, given(fields.batch_commit)) else {
+            return Ok(());
+        };
+
+        let sequence = newest.sequence().get();
+        let absent = self.last_sequence.get().saturating_sub(sequence);
+        let has_staged_newest = |stage: &dyn Store| {
+            (1..=sequence.cast_signed()).contains(&stage.fast_state().last_time.nanos())
+        };
+        let mut stage = match open(&short_hash(&String::from_utf8_lossy(id))) {
+            // The stream ends within the batch. This also holds for a stage of the Go server.
+            opened if absent == 0 => opened?.ok_or(StoreError::MessageNotFound)?,
+            Ok(Some(stage)) if has_staged_newest(&*stage) => stage,
+            Err(error) if error.is_io() => return Err(error),
+            // The batch is finished. A later one with its id may have left a part of a stage.
+            _ => return Ok(()),
+        };
+        self.recover_batch(&mut *stage, member.saturating_add(absent), now).map(drop)
+    }
+
+    /// Stores and syncs the messages of `stage` after the first `stored`, and returns their number.
+    pub(super) fn recover_batch(
         &mut self,
         stage: &mut dyn Store,
         stored: u64,
@@ -705,23 +784,5 @@ impl Stream {
             proposal.header = rules::with_rollup(&header).into();
         }
         Ok(())
-    }
-
-    /// The batch whose commit was interrupted, if any: the hash of its id, which names its stage,
-    /// and the number of messages already stored.
-    ///
-    /// # Errors
-    /// The last message cannot be read.
-    pub fn unfinished_batch(&mut self) -> Result<Option<(String, u64)>, StoreError> {
-        if !self.config.allow_atomic || self.config.num_replicas > 1 {
-            return Ok(None);
-        }
-        let Some(last) = self.store.load_unless_lost(self.last_sequence)? else { return Ok(None) };
-        let fields = PublishHeaders::parse(last.header());
-        if given(fields.batch_commit).is_some() {
-            return Ok(None);
-        }
-        let hash = given(fields.batch_id).map(|id| short_hash(&String::from_utf8_lossy(id)));
-        Ok(hash.zip(fields.batch_sequence.and_then(number)))
     }
 }

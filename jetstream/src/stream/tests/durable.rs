@@ -48,9 +48,7 @@ fn open(disk: &SimDisk, config: StreamConfig) -> StoreResult<Stream> {
         StreamContext { staging: Box::new(FileStaging(disk.clone())), ..StreamContext::default() };
     let mut stream = Stream::new(config, START, Box::new(store), context);
     stream.start(START);
-    if let Some((hash, stored)) = stream.unfinished_batch().expect("readable") {
-        stream.recover_batch(&mut *staging.open(&hash)?, stored, START)?;
-    }
+    stream.finish_batch(|hash| staging.open(hash).map(Some), START)?;
     let removed = remove_dir_if_exists(disk, Path::new(BATCHES));
     removed.map_err(|error| StoreError::Io(error.to_string()))?;
     Ok(stream)
