@@ -115,13 +115,15 @@ pub enum Lookup {
     Exhausted(StreamSequence),
 }
 
-/// An operation that is about to read from a store.
+/// An operation that is about to read from a store, or to wait for its disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Access<'a> {
     /// Loading the first message at or after this sequence.
     Read(StreamSequence),
     /// Removing this message.
     Remove(StreamSequence),
+    /// Making the messages up to this sequence durable.
+    Sync(StreamSequence),
     /// Storing a message, which may displace others.
     Publish {
         /// The subject that is stored.
@@ -140,6 +142,7 @@ impl Access<'_> {
         match self {
             Access::Read(sequence) => Access::Read(sequence),
             Access::Remove(sequence) => Access::Remove(sequence),
+            Access::Sync(sequence) => Access::Sync(sequence),
             Access::Publish { subject, bytes, last_of } => {
                 Access::Publish { subject: own(subject), bytes, last_of: last_of.map(own) }
             }

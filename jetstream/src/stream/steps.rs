@@ -177,6 +177,10 @@ impl Stream {
             return None;
         }
 
+        if let Some(last) = self.atomic.stage_taken_until(header) {
+            return Some(Access::Sync(last));
+        }
+
         let value = |name| headers::value(header, name);
         let expects =
             !header.is_empty() && value(headers::EXPECTED_LAST_SUBJECT_SEQUENCE).is_some();

@@ -82,6 +82,7 @@ impl StagingArea for FileStaging {
 #[cfg(test)]
 mod tests {
     use crate::disk::Fault;
+    use crate::shard::tests::disk_jobs::Watched;
     use crate::shard::tests::*;
 
     /// Publishes the batch `b`. Each message fills a block of a stream with a low `max_bytes`.
@@ -190,5 +191,17 @@ mod tests {
             step += 1;
         }
         assert!(failed_recoveries > 0, "the case came up");
+    }
+
+    /// A batch found the stage of its predecessor, which was not synced yet, and was refused.
+    #[test]
+    fn pipelined_batches_may_have_the_same_id_and_sync_only_in_jobs() {
+        let mut watched = Watched::new();
+        watched.bench.create("S", r#","allow_atomic":true"#);
+        let work = watched.under_lock(|watched| {
+            (0..5).for_each(|_| publish_batch(&mut watched.bench, &["S", "S"]));
+        });
+        assert_eq!(watched.messages(), 10);
+        assert_eq!(work.syncs, 0);
     }
 }

@@ -14,6 +14,11 @@ impl FileStore {
         match access {
             Access::Read(seq) => self.next_message(&SubjectFilter::All, seq.get()).map(drop),
             Access::Remove(seq) => self.load_for_removal(seq.get()),
+            Access::Sync(seq) if seq.get() <= self.syncs.durable() => Ok(()),
+            Access::Sync(_) => {
+                self.meter.spend_slowly(0)?;
+                self.sync_now().map(drop)
+            }
             Access::Publish { subject, bytes, last_of } => {
                 if let Some(subject) = last_of
                     && let Some(seq) = self.last_of_subject(subject)?

@@ -23,7 +23,7 @@ use crate::stream::check::{Proposal, Refusal, without_request_info};
 use crate::stream::context::{BatchPermit, MemoryStaging, StagingArea};
 use crate::stream::message::{Inbound, Outbound, Published};
 use crate::stream::publish_headers::{PublishHeaders, given, number};
-use crate::stream::sourcing::names::short_hash;
+use crate::stream::sourcing::names::short_hash_of_bytes;
 use crate::stream::{counter, rules};
 use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
@@ -111,6 +111,7 @@ struct Span {
 
 /// The stage of a batch that has gone into the stream, or a part of which has before a write failed.
 struct Committed {
+    id: Bytes,
     span: Span,
     store: Box<dyn Store>,
 }
@@ -198,6 +199,16 @@ impl AtomicBatches {
         for batch in done {
             self.delete(batch.store);
         }
+    }
+
+    /// The sequence that must be durable before a message with this header can start its batch: an
+    /// earlier batch with the same id has the directory of the stage until then.
+    pub(in crate::stream) fn stage_taken_until(&self, header: &[u8]) -> Option<StreamSequence> {
+        if self.committed.is_empty() {
+            return None;
+        }
+        let id = given(PublishHeaders::parse(header).batch_id)?;
+        self.committed.iter().find(|it| *it.id == *id).map(|it| it.span.last)
     }
 
     /// Drops all batches.
@@ -321,6 +332,8 @@ impl Stream {
                     ErrorKind::AtomicPublishIncompleteBatch.into()
                 });
             }
+            self.free_stage(&message.header)
+                .map_err(|error| ErrorKind::StreamStoreFailed.with(error))?;
             self.open_atomic(id, now)?;
         }
 
@@ -387,6 +400,20 @@ impl Stream {
         Ok(end)
     }
 
+    /// Deletes the stage of an earlier batch with the id in `header`. That needs a sync, unless the
+    /// driver has done what [`Stream::access_of`] asks for.
+    fn free_stage(&mut self, header: &[u8]) -> StoreResult<()> {
+        let Some(last) = self.atomic.stage_taken_until(header) else { return Ok(()) };
+        if let Some(error) = self.write_error() {
+            return Err(error.clone());
+        }
+        if self.store.durable_sequence() < last {
+            self.store.sync()?;
+        }
+        self.atomic.durable(last);
+        Ok(())
+    }
+
     fn open_atomic(&mut self, id: &Bytes, now: Timestamp) -> Result<(), ApiError> {
         let limits = self.context.batches;
         if self.atomic.open.len() >= limits.atomic_per_stream {
@@ -395,7 +422,7 @@ impl Stream {
         let _permit = BatchPermit::take(&self.context.batch_count.atomic, limits.atomic_total)
             .ok_or(ErrorKind::AtomicPublishTooManyInflight)?;
 
-        let hash = short_hash(&String::from_utf8_lossy(id));
+        let hash = short_hash_of_bytes(id);
         // The log makes the batch of a replicated stream atomic.
         let stage = match self.is_replicated() {
             true => MemoryStaging.open(&hash),
@@ -646,9 +673,9 @@ impl Stream {
             span.last = self.last_sequence;
         }
 
-        if let Some(batch) = self.atomic.open.remove(id) {
+        if let Some((id, batch)) = self.atomic.open.remove_entry(id) {
             if self.config.storage == StorageType::File {
-                self.atomic.committed.push(Committed { span, store: batch.store });
+                self.atomic.committed.push(Committed { id, span, store: batch.store });
             } else {
                 self.atomic.delete(batch.store);
             }
@@ -709,7 +736,7 @@ impl Stream {
         let has_staged_newest = |stage: &dyn Store| {
             (1..=sequence.cast_signed()).contains(&stage.fast_state().last_time.nanos())
         };
-        let mut stage = match open(&short_hash(&String::from_utf8_lossy(id))) {
+        let mut stage = match open(&short_hash_of_bytes(id)) {
             // The stream ends within the batch. This also holds for a stage of the Go server.
             opened if absent == 0 => opened?.ok_or(StoreError::MessageNotFound)?,
             Ok(Some(stage)) if has_staged_newest(&*stage) => stage,

@@ -14,11 +14,12 @@ pub(crate) fn digit(number: u64) -> char {
 
 /// The short hash the Go server makes names from: bytes of SHA-256 in base 62.
 pub fn short_hash(text: &str) -> String {
-    Sha256::digest(text.as_bytes())
-        .iter()
-        .take(HASH_LEN)
-        .map(|byte| digit((*byte).into()))
-        .collect()
+    short_hash_of_bytes(text.as_bytes())
+}
+
+/// The [`short_hash`] of bytes that need not be UTF-8.
+pub(crate) fn short_hash_of_bytes(bytes: &[u8]) -> String {
+    Sha256::digest(bytes).iter().take(HASH_LEN).map(|byte| digit((*byte).into())).collect()
 }
 
 /// The first part of a source's names: the origin's name, and a hash of the API it is behind.

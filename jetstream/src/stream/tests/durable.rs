@@ -233,3 +233,24 @@ fn counters_of_a_completed_batch_are_counted() {
     assert_eq!(payloads(&mut stream), [r#"{"val":"5"}"#, r#"{"val":"10"}"#, r#"{"val":"15"}"#]);
     assert!(!disk.exists(&FileStaging::dir(&hash)), "the stage is gone");
 }
+
+#[test]
+fn batches_with_one_id_are_each_whole_or_absent_after_power_loss_at_any_call() {
+    lose_power_everywhere(
+        |stream, _| {
+            let id = ("Nats-Batch-Id", "b");
+            for payload in ["x", "y"] {
+                publish(stream, &[id, ("Nats-Batch-Sequence", "1")], payload);
+                publish(
+                    stream,
+                    &[id, ("Nats-Batch-Sequence", "2"), ("Nats-Batch-Commit", "1")],
+                    payload,
+                );
+            }
+            let _ = stream.sync();
+        },
+        |_, found, context| {
+            assert!(["", "xx", "xxyy"].contains(&found.concat().as_str()), "{context}: {found:?}");
+        },
+    );
+}
