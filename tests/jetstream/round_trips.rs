@@ -305,7 +305,7 @@ proptest! {
         sources in btree_map(text(), (unsigned(), text()), 0..3),
     ) {
         let source = |(name, (sequence, identity)): (String, _)| {
-            (name.into_bytes(), SourcePosition { sequence, identity })
+            (name.into_bytes(), SourcePosition { sequence, identity, ..Default::default() })
         };
         let set = DeleteBlock::Set(deleted.iter().map(|above| first + count + above).collect());
         let state = ReplicatedState {

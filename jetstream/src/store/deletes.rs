@@ -228,7 +228,8 @@ mod tests {
 
     #[test]
     fn state_with_sources_has_a_version_of_its_own() {
-        let position = SourcePosition { sequence: 300, identity: "ident".to_owned() };
+        let position =
+            SourcePosition { sequence: 300, identity: "ident".to_owned(), ..Default::default() };
         let sources = BTreeMap::from([(b"O > >".to_vec(), position)]);
         let state = ReplicatedState { sources, ..sample() };
         let bytes = state.encode();

@@ -4,10 +4,12 @@
 //! goes on where it was after all of its messages were removed. The file `sources.db` keeps that
 //! over restarts:
 //! ```text
-//! u8 1 | u64 LE number of entries | u64 LE stamp | entries
+//! u8 1 | u64 LE number of entries | u64 LE stamp | entries | times
 //! entry: uvarint len, index name | uvarint sequence | uvarint len, identity
+//! times: for each entry i64 LE nanoseconds; left out if none is known
 //! ```
-//! The stamp is the first stream sequence that the entries do not cover.
+//! The stamp is the first stream sequence that the entries do not cover. A Go server ignores the
+//! times, and writes none.
 //!
 //! Sequence 0 says that nothing of a source was stored yet, so it starts where it is configured to.
 //! A Go server writes no such entries, and passes no positions to replicas or backups. The position
@@ -17,6 +19,7 @@ use crate::config::{StreamConfig, StreamSource};
 use crate::headers;
 use crate::store::timewheel::{WheelDecodeError, put_header, take_header};
 use crate::stream::sourcing::names::index_name;
+use crate::util::time::Timestamp;
 use crate::util::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -31,6 +34,10 @@ pub struct SourcePosition {
     pub sequence: u64,
     /// The origin's identity, a hash of its creation time. Empty if unknown.
     pub identity: String,
+    /// When this stream stored the message, which tells whether its origin was restored since.
+    /// [`Timestamp::ZERO`] if unknown.
+    #[serde(default)]
+    pub stored: Timestamp,
 }
 
 /// Positions by index name, as catch-ups and backups carry them; `None` for one that is lost.
@@ -82,13 +89,13 @@ impl SourcePositions {
     /// Records a message that was stored, if it is from a source. The last one counts, not the
     /// one with the highest sequence: an origin may start anew.
     #[inline]
-    pub fn record(&mut self, header: &[u8]) {
+    pub fn record(&mut self, header: &[u8], stored: Timestamp) {
         if !self.sources.is_empty() && !header.is_empty() {
-            self.record_source(header);
+            self.record_source(header, stored);
         }
     }
 
-    fn record_source(&mut self, header: &[u8]) {
+    fn record_source(&mut self, header: &[u8], stored: Timestamp) {
         let Some(value) = headers::value(header, headers::STREAM_SOURCE) else { return };
         let mut fields = source_fields(value);
         let (Some(origin), Some(sequence), Some(filters), Some(destinations)) =
@@ -111,6 +118,7 @@ impl SourcePositions {
         if let (Some(position), Some(sequence)) = (self.sources.get_mut(&self.wanted), sequence) {
             let position = position.get_or_insert_default();
             position.sequence = sequence;
+            position.stored = stored;
             if position.identity.as_bytes() != identity {
                 position.identity = String::from_utf8_lossy(identity).into_owned();
             }
@@ -118,7 +126,7 @@ impl SourcePositions {
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
             let name = text(&self.wanted);
             let identity = text(identity);
-            self.set(&name, SourcePosition { sequence, identity });
+            self.set(&name, SourcePosition { sequence, identity, stored });
         }
     }
 
@@ -127,6 +135,13 @@ impl SourcePositions {
     /// or forgets it.
     pub fn set(&mut self, index_name: &str, position: SourcePosition) {
         let index_name = self.full_name(index_name);
+        // A snapshot has no times, and must not erase one.
+        let is_same = |known: &SourcePosition| {
+            known.sequence == position.sequence && known.identity == position.identity
+        };
+        if position.stored.is_zero() && self.get(&index_name).is_some_and(is_same) {
+            return;
+        }
         if self.sources.len() < MAX_POSITIONS || self.sources.contains_key(index_name.as_bytes()) {
             self.sources.insert(index_name.into_bytes(), Some(position));
         }
@@ -198,6 +213,9 @@ impl SourcePositions {
         for (name, position) in self.recorded() {
             put_entry(&mut file, name, position);
         }
+        if self.recorded().any(|(_, position)| !position.stored.is_zero()) {
+            file.extend(self.recorded().flat_map(|(_, it)| it.stored.nanos().to_le_bytes()));
+        }
         Some(file)
     }
 
@@ -216,7 +234,11 @@ impl SourcePositions {
             found.push(take_entry(&mut rest).ok_or("unexpected EOF")?);
         }
 
-        for (name, position) in found {
+        for (name, mut position) in found {
+            if let Some((time, later)) = rest.split_first_chunk::<8>() {
+                position.stored = Timestamp::from_nanos(i64::from_le_bytes(*time));
+                rest = later;
+            }
             if let Some(known) = self.sources.get_mut(name) {
                 *known = Some(position);
             }
@@ -273,7 +295,7 @@ pub fn take_entry<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], SourcePosition)
     let name = take_text(input)?;
     let sequence = take_uvarint(input)?;
     let identity = String::from_utf8_lossy(take_text(input)?).into_owned();
-    Some((name, SourcePosition { sequence, identity }))
+    Some((name, SourcePosition { sequence, identity, stored: Timestamp::ZERO }))
 }
 
 fn take_text<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
@@ -300,11 +322,11 @@ mod tests {
 
     fn record(positions: &mut SourcePositions, value: &str) {
         let header = format!("NATS/1.0\r\nNats-Stream-Source: {value}\r\n\r\n");
-        positions.record(header.as_bytes());
+        positions.record(header.as_bytes(), Timestamp::ZERO);
     }
 
     fn at(sequence: u64, identity: &str) -> SourcePosition {
-        SourcePosition { sequence, identity: identity.to_owned() }
+        SourcePosition { sequence, identity: identity.to_owned(), stored: Timestamp::ZERO }
     }
 
     #[test]
@@ -389,7 +411,7 @@ mod tests {
         #[test]
         fn any_bytes_are_survived(tail in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = positions().decode(&[&[1, 2, 0, 0, 0, 0, 0, 0, 0][..], &tail].concat());
-            positions().record(&tail);
+            positions().record(&tail, Timestamp::ZERO);
         }
     }
 
@@ -404,5 +426,16 @@ mod tests {
         positions.set("A *.* p.{{partition(3, 2)}}", at(1, ""));
         record(&mut positions, "A 8 *.* p.{{partition(3, a.1 ident");
         assert_eq!(positions.get(name), Some(&at(7, "ident")));
+    }
+
+    #[test]
+    fn the_time_of_a_position_outlives_a_snapshot_and_a_restart() {
+        let position = SourcePosition { stored: Timestamp::from_seconds(5), ..at(7, "ident") };
+        let mut known = positions();
+        known.set("B b.* >", position.clone());
+        known.set("B b.* >", at(7, "ident"));
+        let mut read = positions();
+        assert_eq!(read.decode(&known.encode(9).expect("entries")), Ok(9));
+        assert_eq!(read.get("B b.* >"), Some(&position));
     }
 }

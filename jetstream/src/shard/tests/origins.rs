@@ -279,3 +279,39 @@ fn a_source_resumes_in_a_backup_of_the_go_server_also_after_a_power_loss() {
     server.seconds(30);
     assert_eq!(server.messages("ALL"), 4);
 }
+
+/// After a start, the time of the stream's last message stood in for that of the source's.
+#[test]
+fn a_source_goes_back_once_in_a_restored_origin_whatever_else_its_stream_stores() {
+    for stop in [TestServer::restart, TestServer::crash] {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "S"}));
+        server.stream(json!({"name": "ALL", "subjects": ["own"], "sources": [{"name": "S"}]}));
+        server.publish_many("S", 5);
+        server.seconds(1);
+        // With its time of creation, the restored stream keeps its identity.
+        let created = format!(r#","created":{}"#, server.info("S")["created"]);
+        server.api("STREAM.DELETE.S", "");
+
+        let state = state(2, 1, 2, &created);
+        let entries = [("state.json", 0, "", &*state), ("S", 1, "", "1"), ("S", 2, "", "2")];
+        let (accounts, now) = ([("$G", tiers(AccountLimits::UNLIMITED))], server.now);
+        server.down_while(|disk| {
+            let mut bench = Bench::started(Arc::new(disk.clone()), settings(), &accounts, now);
+            let config = r#"{"config":{"name":"S"}}"#;
+            assert_eq!(code(&bench.restore("S", config, &backup(&entries, true))), 0);
+            bench.request("own", "");
+            disk.power_loss();
+        });
+        server.publish_many("S", 4);
+        server.seconds(30);
+        assert_eq!(server.messages("ALL"), 5 + 1 + 4);
+
+        // No message is left to tell that the position is one in the restored origin.
+        server.purge("ALL", "");
+        stop(&mut server);
+        server.publish("S", "");
+        server.seconds(30);
+        assert_eq!(origins(&mut server, "ALL"), [7]);
+    }
+}

@@ -63,7 +63,7 @@ impl FileStore {
         self.append_record(&record)?;
 
         let held = self.account_message(&record, len, message.ttl);
-        self.sources.record(message.header);
+        self.sources.record(message.header, Timestamp::from_nanos(timestamp));
         self.effects
             .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes: len });
         self.expiry.on_stored(

@@ -17,6 +17,7 @@ use super::{FileStore, disk_error};
 use crate::config::StreamSource;
 use crate::disk::{DiskJob, Durability, is_full, remove_file_if_exists};
 use crate::store::error::StoreResult;
+use crate::util::time::Timestamp;
 
 impl FileStore {
     /// The file's content; `None` if the file should not exist.
@@ -121,7 +122,7 @@ impl FileStore {
                     && raw.seq >= from
                     && let Some(header) = bytes.get(raw.header.clone())
                 {
-                    sources.record(header);
+                    sources.record(header, Timestamp::from_nanos(raw.timestamp));
                 }
             });
         }

@@ -207,7 +207,7 @@ impl MemoryStore {
         self.bytes = self.bytes.saturating_add(bytes);
         self.last = sequence;
         self.last_time = timestamp;
-        self.sources.record(message.header);
+        self.sources.record(message.header, timestamp);
         self.effects.push_back(StoreEffect::Added { sequence: sequence.into(), bytes });
 
         if let (Some((_, state)), Some(limit)) = (linked, self.max_per_subject()) {

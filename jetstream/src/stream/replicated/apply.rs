@@ -448,7 +448,7 @@ impl Stream {
         let actions = PostStoreActions::of(fields);
         if committed.verdict == Verdict::NoInterest {
             self.last_sequence = self.store.skip_no_interest(sequence, committed.timestamp)?;
-            self.record_source_position(&proposal.header);
+            self.record_source_position(&proposal.header, committed.timestamp);
             self.record_message_id(actions.message_id, sequence, committed.timestamp);
             self.drain_store();
             if allows_rollup {
@@ -486,7 +486,7 @@ impl Stream {
 
             self.last_sequence = sequence;
             if fields.stream_source.is_some() && self.config.sources.is_empty() {
-                self.record_source_position(&header);
+                self.record_source_position(&header, stored.timestamp);
             }
             self.record_message_id(actions.message_id, sequence, stored.timestamp);
             self.drain_store();

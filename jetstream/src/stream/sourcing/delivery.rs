@@ -90,7 +90,11 @@ pub(super) enum StoredFrom {
 /// Reads the value of `Nats-Stream-Source`, in its present form and two older ones: the source, and
 /// the place the message had in its origin.
 pub(super) fn read_source_header(value: &[u8]) -> Option<(StoredFrom, SourcePosition)> {
-    let at = |sequence, identity: &str| SourcePosition { sequence, identity: identity.to_owned() };
+    let at = |sequence, identity: &str| SourcePosition {
+        sequence,
+        identity: identity.to_owned(),
+        stored: Timestamp::ZERO,
+    };
     if value.starts_with(b"$JS.ACK.") {
         let delivery = Delivery::of_reply(value)?;
         let origin = String::from_utf8_lossy(delivery.stream).into_owned();
@@ -148,7 +152,11 @@ mod tests {
 
     #[test]
     fn source_headers_read_back() {
-        let at = |sequence, identity: &str| SourcePosition { sequence, identity: identity.into() };
+        let at = |sequence, identity: &str| SourcePosition {
+            sequence,
+            identity: identity.into(),
+            stored: Timestamp::ZERO,
+        };
         let value = source_header("O:hash a.*\x0cb > x", 42, b"a.1", "");
         assert_eq!(value, "O:hash 42 a.*\x0cb > x a.1");
         let from = || StoredFrom::Source("O a.* >".to_owned());

@@ -116,6 +116,8 @@ pub(super) struct Link {
     pub(super) former: Option<SourcePosition>,
     /// When the origin stored the message of `taken`, if this link has received it.
     pub(super) taken_time: Option<Timestamp>,
+    /// When this stream stored the message after which the link has resumed; zero if unknown.
+    pub(super) resumed_time: Timestamp,
     /// Messages of this source may have been stored and removed without a record of its position.
     pub(super) is_position_lost: bool,
     /// The search for the position has failed, and must be repeated before the origin is asked.
@@ -164,6 +166,7 @@ impl Link {
             identity: String::new(),
             former: None,
             taken_time: None,
+            resumed_time: Timestamp::ZERO,
             is_position_lost: false,
             is_position_unread: false,
             stall: None,
@@ -202,13 +205,18 @@ impl Link {
         self.origin_sequence = position.sequence;
         self.taken = position.sequence;
         self.next_sequence = position.sequence.saturating_add(1);
+        self.resumed_time = position.stored;
         self.identity = position.identity;
         self.is_position_lost = false;
     }
 
     /// Restarts from the beginning, because the origin was recreated.
     pub(super) fn start_anew(&mut self) {
-        let position = SourcePosition { sequence: self.taken, identity: self.identity.clone() };
+        let position = SourcePosition {
+            sequence: self.taken,
+            identity: self.identity.clone(),
+            stored: Timestamp::ZERO,
+        };
         self.former.get_or_insert(position);
         self.resume_after(SourcePosition::default());
         self.delivered = 0;

@@ -8,6 +8,7 @@ use crate::store::Lookup;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
 use crate::stream::Stream;
+use crate::util::time::Timestamp;
 use sublist::transform::transform_untokenize;
 
 /// The subjects under which messages of a source may be stored.
@@ -67,12 +68,13 @@ impl Stream {
                 Err(error) => return self.postpone_positions(&wanted, &error),
             };
             next = message.sequence().previous();
-            let Some((mut from, position)) =
+            let Some((mut from, mut position)) =
                 headers::value(message.header(), headers::STREAM_SOURCE)
                     .and_then(read_source_header)
             else {
                 continue;
             };
+            position.stored = message.timestamp();
             if let StoredFrom::Source(name) = &mut from {
                 *name = known.full_name(name);
             }
@@ -111,11 +113,12 @@ impl Stream {
 
     /// Records the position of a sourced message that the store does not note by itself: an
     /// interest stream drops it, or a replica applies it before it has learned of its first source.
-    pub(in crate::stream) fn record_source_position(&mut self, header: &[u8]) {
+    pub(in crate::stream) fn record_source_position(&mut self, header: &[u8], stored: Timestamp) {
         if self.config.mirror.is_none()
-            && let Some((StoredFrom::Source(name), position)) =
+            && let Some((StoredFrom::Source(name), mut position)) =
                 headers::value(header, headers::STREAM_SOURCE).and_then(read_source_header)
         {
+            position.stored = stored;
             self.store.set_source_position(&name, position);
         }
     }

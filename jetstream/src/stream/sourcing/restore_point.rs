@@ -65,14 +65,15 @@ impl RestorePoint {
     }
 
     /// The sequence after which a source must resume in the restored stream, unless it does so
-    /// already. `last_stored` is when the sourcing stream stored its last message.
-    fn resumption(&self, link: &Link, last_stored: Timestamp) -> Option<u64> {
+    /// already.
+    fn resumption(&self, link: &Link) -> Option<u64> {
         if let Some(former) = &link.former {
             // In a cluster, a restored stream has a new identity.
             let is_same = self.is_of(&former.identity, former.sequence, link.taken_time);
             return is_same.then(|| former.sequence.min(self.last_seq));
         }
-        let is_from_before = link.taken_time.unwrap_or(last_stored) < self.time;
+        // An unknown time counts as earlier: duplicates are better than a gap.
+        let is_from_before = link.taken_time.unwrap_or(link.resumed_time) < self.time;
         let is_ahead =
             self.is_of(&link.identity, link.taken, link.taken_time) && link.taken > self.last_seq;
         (is_ahead && is_from_before).then_some(self.last_seq)
@@ -103,10 +104,10 @@ impl Stream {
 
     /// Moves a source to its place in a restored origin. Returns whether it has moved.
     pub(super) fn resume_restored(&mut self, number: usize, point: &RestorePoint) -> bool {
-        let last_stored = self.store.fast_state().last_time;
         let Some(link) = self.sourcing.link_mut(number) else { return false };
-        let Some(sequence) = point.resumption(link, last_stored) else { return false };
-        link.resume_after(SourcePosition { sequence, identity: link.identity.clone() });
+        let Some(sequence) = point.resumption(link) else { return false };
+        let identity = link.identity.clone();
+        link.resume_after(SourcePosition { sequence, identity, stored: Timestamp::ZERO });
 
         let origin = crate::quote::quote(&link.source.name);
         self.warn(format!(
