@@ -124,7 +124,8 @@ impl Consumer {
         self.last_delivery = None;
         self.last_ack = None;
 
-        if let Err(error) = self.store.reset(first.previous(), turn.now) {
+        let last = turn.store.fast_state().last_seq;
+        if let Err(error) = self.store.reset_in_stream(first.previous(), last, turn.now) {
             self.warn(format!(
                 "JetStream consumer '{}' could not write its reset: {error}",
                 self.label()

@@ -28,6 +28,9 @@ const META_KEY: &str = "meta.key";
 const STATE: &str = "o.dat";
 /// Holds the state while keys are being changed.
 const STATE_SIDE: &str = "o.dat.new";
+/// Follows the state in `o.dat` if a reset has put it beyond the end of the stream. The Go server
+/// ignores it.
+const RESET_AHEAD: u8 = 1;
 /// About what a pending or redelivered message takes in an encoded state.
 const BYTES_PER_MESSAGE: u64 = 8;
 
@@ -71,6 +74,17 @@ pub struct ConsumerFiles {
     is_awaited: bool,
     /// No job has started since the consumer was created, so its files can be written in place.
     is_fresh: bool,
+    /// See [`RESET_AHEAD`].
+    pub(super) is_reset_ahead: bool,
+}
+
+/// The content of `o.dat`, in the clear.
+fn encode_state(state: &ConsumerState, is_reset_ahead: bool, now: Timestamp) -> Vec<u8> {
+    let mut plain = codec::encode(state, now);
+    if is_reset_ahead && state.delivered.consumer.is_zero() {
+        plain.push(RESET_AHEAD);
+    }
+    plain
 }
 
 impl ConsumerFiles {
@@ -93,6 +107,7 @@ impl ConsumerFiles {
             first: None,
             is_awaited: false,
             is_fresh: false,
+            is_reset_ahead: false,
         };
 
         let is_new = !files.exists(META)?;
@@ -164,6 +179,9 @@ impl ConsumerFiles {
         let plain = self.read_state()?;
         self.has_state = plain.is_some();
         let state = plain.as_deref().map_or(Ok(ConsumerState::default()), codec::decode)?;
+        // A state without deliveries has no entries, so its encoding ends with a count of zero.
+        self.is_reset_ahead = state.delivered.consumer.is_zero()
+            && plain.as_ref().is_some_and(|plain| plain.ends_with(&[0, 0, RESET_AHEAD]));
         if rewrite {
             self.change_key(config, plain)?;
         } else if is_new {
@@ -287,7 +305,7 @@ impl ConsumerFiles {
         now: Timestamp,
     ) -> StoreResult<bool> {
         if self.is_fresh {
-            let bytes = self.seal(codec::encode(state, now));
+            let bytes = self.seal(encode_state(state, self.is_reset_ahead, now));
             self.write_new(STATE, &bytes)?;
             self.has_state = true;
         }
@@ -318,7 +336,8 @@ impl ConsumerFiles {
             let key = self.key.clone();
             let directory = self.directory.clone();
             let len = BYTES_PER_MESSAGE * (state.pending.len() + state.redelivered.len()) as u64;
-            let content = move || match (codec::encode(&state, now), &key) {
+            let is_reset_ahead = self.is_reset_ahead;
+            let content = move || match (encode_state(&state, is_reset_ahead, now), &key) {
                 (plain, Some(key)) => key.seal(&plain, &mut |bytes| (directory.random)(bytes)),
                 (plain, None) => plain,
             };

@@ -155,9 +155,36 @@ impl ConsumerStore {
     /// # Errors
     /// The write failed.
     pub fn reset(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
+        self.reset_in_stream(sequence, sequence, now)
+    }
+
+    /// Like [`ConsumerStore::reset`], and records whether `sequence` is beyond the stream's `last`.
+    pub(super) fn reset_in_stream(
+        &mut self,
+        sequence: StreamSequence,
+        last: StreamSequence,
+        now: Timestamp,
+    ) -> StoreResult<()> {
         self.check_open()?;
+        if let Some(files) = &mut self.files {
+            files.is_reset_ahead = sequence > last;
+        }
         self.state = ConsumerState::default();
         self.set_starting(sequence, now)
+    }
+
+    /// Whether the consumer is still where a reset beyond the end of the stream has put it. Its state
+    /// alone looks like that of a new consumer whose stream has lost its last messages.
+    pub(super) fn is_reset_ahead(&self) -> bool {
+        self.state.delivered.consumer.is_zero()
+            && self.files.as_ref().is_some_and(|files| files.is_reset_ahead)
+    }
+
+    /// Ends [`ConsumerStore::is_reset_ahead`] if the position changes to `delivered`.
+    fn record_move(&mut self, delivered: SequencePair) {
+        if let Some(files) = &mut self.files {
+            files.is_reset_ahead &= delivered == self.state.delivered;
+        }
     }
 
     /// A message was delivered: `count` times by now, the last time at `timestamp`.
@@ -203,6 +230,7 @@ impl ConsumerStore {
     /// Moves the last delivery and the floor forward, and forgets the pending messages up to that
     /// floor.
     pub fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
+        self.record_move(delivered);
         self.state.advance(delivered, floor);
         self.changed(true, ());
     }
@@ -229,6 +257,7 @@ impl ConsumerStore {
         if state.is_older_than(&self.state) {
             return Err(StoreError::OldUpdate);
         }
+        self.record_move(state.delivered);
         self.state = state;
         self.changed(true, Ok(()))
     }
@@ -240,6 +269,7 @@ impl ConsumerStore {
     pub fn force_update(&mut self, state: ConsumerState, now: Timestamp) -> StoreResult<()> {
         self.check_open()?;
         state.check()?;
+        self.record_move(state.delivered);
         self.state = state;
         self.was_set = true;
         self.write(now)

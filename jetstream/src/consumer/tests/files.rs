@@ -171,3 +171,23 @@ fn power_may_fail_after_any_operation() {
         }
     }
 }
+
+#[test]
+fn reset_survives_restarts_only_if_it_was_beyond_the_end_of_the_stream() {
+    for (reset, expected) in [(6, vec![6]), (4, vec![2, 3, 4, 5, 6])] {
+        let disk = SimDisk::new(3);
+        let mut fixture = open(&disk, START);
+        fixture.publish_many(3);
+        let to = Some(StreamSequence::new(reset));
+        fixture.turn(|consumer, turn| consumer.reset(turn, to)).expect("allowed");
+        // The stream loses its end, and gives those sequences to other messages.
+        fixture.store.truncate(1.into(), START).expect("open");
+
+        for _ in 0..2 {
+            fixture = open(&disk, close(fixture).saturating_add(Duration::from_secs(1)));
+        }
+        fixture.publish_many(5);
+        fixture.pull("r", "9");
+        assert_eq!(fixture.take_sequences(), expected);
+    }
+}

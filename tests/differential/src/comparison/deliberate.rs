@@ -341,6 +341,16 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "A reset beyond the stream's end still applies after a restart",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let was_reset =
+                cx.steps().any(|step| step.call() == "CONSUMER.RESET" && step.sends("seq"));
+            cx.is("restart") && was_reset && at.is_position() && at.is_left_ahead()
+        },
+    },
+    Deliberate {
         sentence: "A restored consumer is where it was at the backup",
         effect: Effect::Diverges,
         modes: WITH_GO,
