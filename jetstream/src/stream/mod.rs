@@ -64,6 +64,7 @@ pub use replicated::{
 };
 pub use rules::stored_size;
 pub use tracing::Traced;
+pub(crate) use update::transform_of;
 
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
@@ -180,7 +181,7 @@ impl Stream {
             id_recovery: IdRecovery::Due,
             interest: Interest::default(),
             flow: Flow::default(),
-            transform: update::transform_of(&config),
+            transform: transform_of(&config),
             republish: Republish::of(&config),
             atomic: AtomicBatches::default(),
             fast: FastBatches::default(),

@@ -9,7 +9,7 @@ use crate::util::time::Timestamp;
 use sublist::transform::SubjectTransform;
 
 /// The transform of incoming subjects a valid configuration asks for.
-pub(super) fn transform_of(config: &StreamConfig) -> Option<SubjectTransform> {
+pub(crate) fn transform_of(config: &StreamConfig) -> Option<SubjectTransform> {
     let transform = config.subject_transform.as_ref()?;
     let (source, destination) = (transform.source.as_bytes(), transform.destination.as_bytes());
     SubjectTransform::new(source, destination).ok()?

@@ -5,6 +5,7 @@
 
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, StreamConfig};
+use crate::stream::transform_of;
 use sublist::subject;
 
 /// Metadata key: the subject to which messages are published at `max_deliver` or TERM.
@@ -80,7 +81,9 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
         return refuse(DEAD_LETTER_SUBJECT, "must be a literal subject that is not reserved");
     }
     let covers = |filter: &str| subject::match_literal(target.as_bytes(), filter.as_bytes());
-    let is_consumed = config.filters().next().is_none() || config.filters().any(covers);
+    let stored = stored_subjects(target.as_bytes(), stream);
+    let is_consumed = config.filters().next().is_none()
+        || config.filters().any(|filter| subject::subjects_overlap(&stored, filter.as_bytes()));
     if is_consumed && stream.subjects.iter().any(|subject| covers(subject)) {
         return refuse(
             DEAD_LETTER_SUBJECT,
@@ -88,4 +91,18 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
         );
     }
     Ok(())
+}
+
+/// A filter for the subjects under which a stream stores what is published to `target`.
+fn stored_subjects(target: &[u8], stream: &StreamConfig) -> Vec<u8> {
+    let transform = transform_of(stream);
+    let with = |random: u32| transform.as_ref()?.match_subject(target, || random).ok();
+    let (Some(lowest), Some(highest)) = (with(0), with(u32::MAX)) else { return target.to_vec() };
+
+    // A token that depends on chance may be any.
+    let tokens: Vec<&[u8]> = subject::tokens(&lowest)
+        .zip(subject::tokens(&highest))
+        .map(|(low, high)| if low == high { low } else { b"*".as_slice() })
+        .collect();
+    tokens.join(&b'.')
 }

@@ -1,6 +1,7 @@
 //! Dead letters.
 
 use super::*;
+use crate::config::SubjectTransformConfig;
 use crate::consumer::config::extensions::DEAD_LETTER_SUBJECT;
 use crate::headers;
 
@@ -150,5 +151,28 @@ fn a_dead_letter_ends_with_its_message_or_the_setting() {
         end(&mut f);
         f.advance_millis(10_000);
         assert_eq!((take_letters(&mut f), f.info().num_ack_pending), (vec![], 0));
+    }
+}
+
+#[test]
+fn a_cycle_depends_on_the_subject_under_which_the_stream_stores_a_dead_letter() {
+    for (source, destination, filter, is_cycle) in [
+        ("dead", "work.1", "work.*", true),
+        ("dead", "work.{{random(3)}}", "work.1", true),
+        ("dead", "kept.{{random(3)}}", "work.*", false),
+        ("dead", "kept", "dead", false),
+        ("other", "kept", "dead", true),
+    ] {
+        let stream = stream(|config| {
+            config.subjects = vec!["dead".to_owned()].into();
+            config.subject_transform = Some(SubjectTransformConfig {
+                source: source.to_owned(),
+                destination: destination.to_owned(),
+            });
+        });
+        let mut config = checked(pull(|config| config.filter_subject = filter.to_owned()), &stream);
+        config.metadata.insert(DEAD_LETTER_SUBJECT, "dead");
+        let result = validate::check(&config, &stream, &ConsumerLimits::default(), false);
+        assert_eq!(result.is_err(), is_cycle, "{source} {destination} {filter}");
     }
 }
