@@ -268,7 +268,8 @@ proptest! {
     ) {
         let (consumer, stream) = (consumer.into(), stream.into());
         let ops = [
-            ConsumerOp::Delivered { consumer, stream, count, timestamp },
+            ConsumerOp::Delivered { consumer, stream, count: u64::max(count, 1), timestamp },
+            ConsumerOp::Dropped(stream),
             ConsumerOp::Acked { consumer, stream },
             ConsumerOp::Skip(stream),
             ConsumerOp::Reset(stream, reply.clone()),

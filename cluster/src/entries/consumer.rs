@@ -1,4 +1,7 @@
 //! The operations of a consumer's log.
+//!
+//! [`ConsumerOp::Dropped`] is written as a delivery with number and count 0. The Go server and
+//! version 0.1 ignore that as one below the ack floor; an unknown code would stop them.
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
@@ -31,7 +34,11 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
             let timestamp = Timestamp::from_nanos(take_varint(&mut rest).ok_or_else(bad)?);
             let consumer = ConsumerSequence::new(consumer);
             let stream = StreamSequence::new(stream);
-            ConsumerOp::Delivered { consumer, stream, count, timestamp }
+            if consumer.is_zero() && count == 0 {
+                ConsumerOp::Dropped(stream)
+            } else {
+                ConsumerOp::Delivered { consumer, stream, count, timestamp }
+            }
         }
         ACKED => {
             let consumer = number()?;
@@ -76,6 +83,13 @@ fn encode_into(op: &ConsumerOp, out: &mut Vec<u8>) {
             out.push(ACKED);
             put_uvarint(out, consumer.get());
             put_uvarint(out, stream.get());
+        }
+        ConsumerOp::Dropped(stream) => {
+            out.push(DELIVERED);
+            for number in [0, stream.get(), 0] {
+                put_uvarint(out, number);
+            }
+            put_varint(out, 0);
         }
         ConsumerOp::Skip(next) => {
             out.push(SKIP);

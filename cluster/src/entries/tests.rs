@@ -94,6 +94,7 @@ fn operations_of_consumers_come_back() {
     for op in [
         ConsumerOp::Delivered { consumer, stream, count: 2, timestamp },
         ConsumerOp::Acked { consumer, stream },
+        ConsumerOp::Dropped(stream),
         ConsumerOp::Skip(stream),
         ConsumerOp::Reset(stream, bytes("reply")),
         ConsumerOp::PullAdded(bytes("reply")),

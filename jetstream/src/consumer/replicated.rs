@@ -39,6 +39,8 @@ pub enum ConsumerOp {
         /// The message.
         stream: StreamSequence,
     },
+    /// A pending message is gone from the stream, and an acknowledgement would cover earlier ones.
+    Dropped(StreamSequence),
     /// Delivery continues at this sequence.
     Skip(StreamSequence),
     /// A pull request is waiting at this reply subject, and is notified if the leader changes.
@@ -60,6 +62,9 @@ impl ConsumerOp {
             }
             ConsumerOp::Acked { consumer, stream } => {
                 let _ = store.update_acks(*consumer, *stream);
+            }
+            ConsumerOp::Dropped(stream) => {
+                store.remove_pending(*stream);
             }
             ConsumerOp::Skip(next) => {
                 store.update_starting(next.previous());
@@ -131,8 +136,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Proposes acknowledgements for messages that are pending in the store but were dropped
-    /// because the stream removed them. The log has no other operation for that.
+    /// Proposes to forget the messages that are pending in the store but were dropped because the
+    /// stream removed them.
     pub(super) fn propose_dropped(&mut self) {
         if self.committed.is_some()
             && let Ok(before) = self.store.state()
@@ -176,6 +181,8 @@ impl Consumer {
             || self.progress.pending.first_key_value().is_none_or(|(first, _)| stream < *first)
         {
             self.propose(ConsumerOp::Acked { consumer, stream });
+        } else {
+            self.propose(ConsumerOp::Dropped(stream));
         }
     }
 
@@ -325,7 +332,7 @@ impl Consumer {
         match op {
             _ if !self.is_asleep() => {}
             ConsumerOp::Delivered { .. } => self.last_delivery = Some(now),
-            ConsumerOp::Acked { .. } => self.last_ack = Some(now),
+            ConsumerOp::Acked { .. } | ConsumerOp::Dropped(_) => self.last_ack = Some(now),
             ConsumerOp::Reset(..) => {
                 self.last_delivery = None;
                 self.last_ack = None;

@@ -268,6 +268,7 @@ fn describe_consumer(op: &ConsumerOp) -> Value {
         ConsumerOp::Acked { consumer, stream } => {
             json!({"op": "acked", "consumer_seq": consumer, "seq": stream})
         }
+        ConsumerOp::Dropped(stream) => json!({"op": "dropped", "seq": stream}),
         ConsumerOp::Skip(next) => json!({"op": "skip", "seq": next}),
         ConsumerOp::Reset(next, _) => json!({"op": "reset", "seq": next}),
         ConsumerOp::PullAdded(reply) => json!({"op": "pull_added", "reply": text(reply)}),

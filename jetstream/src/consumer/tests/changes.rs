@@ -449,3 +449,35 @@ fn last_per_subject_counts_all_that_it_delivers_after_a_purge() {
         assert_eq!(fixture.take_sequences(), left);
     }
 }
+
+/// With policy `all`, followers were not told of a removed message behind one that is pending.
+#[test]
+fn committed_state_awaits_only_what_is_left_after_any_removal() {
+    let cases = [(AckPolicy::All, true), (AckPolicy::All, false), (AckPolicy::Explicit, true)];
+    for (policy, purges) in cases {
+        for pattern in 0..16_u64 {
+            let is_removed = |sequence: &u64| (pattern >> (*sequence - 1)) & 1 == 1;
+            let mut fixture = Fixture::new(pull(|config| config.ack_policy = policy));
+            fixture.consumer.replicate(None, false).expect("no state");
+            for sequence in 1..=4_u64 {
+                fixture.publish(if is_removed(&sequence) { "gone" } else { "kept" }, "");
+            }
+            fixture.pull("r", "4");
+
+            let (gone, kept): (Vec<u64>, Vec<u64>) = (1..=4_u64).partition(is_removed);
+            if purges {
+                purge(&mut fixture, "gone", 0, 0);
+            } else {
+                gone.into_iter().for_each(|sequence| fixture.remove(sequence));
+            }
+            for effect in std::mem::take(&mut fixture.others) {
+                if let ConsumerEffect::Propose(op) = effect {
+                    fixture.consumer.apply_committed(&op, START);
+                }
+            }
+            let state = fixture.consumer.committed_state().expect("a state");
+            let pending: Vec<u64> = state.pending.keys().map(|sequence| sequence.get()).collect();
+            assert_eq!(pending, kept, "{policy:?} {purges}");
+        }
+    }
+}
