@@ -5,13 +5,15 @@
 //! further tiers: memory u64 | storage u64 | name length u64 | name                        (little-endian)
 //! ```
 //!
-//! Invariant: only the usage of members of the meta group counts.
+//! Invariant: only the usage of members of the meta group counts. Bytes count while their server
+//! repeats them, or is offline with streams that may hold them.
 
 use crate::meta::group::peer_of;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use bytes::{Buf, BufMut};
+use jetstream::config::StorageType;
 use jetstream::shard::accounts::usage::{LocalUsage, TierBytes};
 use jetstream::shard::{Level, Shard};
 use std::collections::BTreeMap;
@@ -20,6 +22,18 @@ use std::collections::BTreeMap;
 pub(crate) const PREFIX: &str = "$JSC.ARU.";
 /// How often unchanged usage is published again, for servers that missed it.
 const REPEAT: Time = Time::from_secs(5);
+/// A server that is online and does not mention an account for this long holds nothing of it. After
+/// a restart it cannot know what it has published before.
+const VALID_FOR: Time = Time::from_secs(15);
+
+/// What another server has published for an account.
+struct Share {
+    usage: LocalUsage,
+    valid_until: Time,
+}
+
+/// The shares of one account.
+type Shares = BTreeMap<PeerId, Share>;
 
 /// The usage of accounts.
 #[derive(Default)]
@@ -28,14 +42,14 @@ pub(crate) struct Usage {
     published: BTreeMap<String, LocalUsage>,
     repeat_at: Time,
     /// What the other servers published, by account.
-    remote: BTreeMap<String, BTreeMap<PeerId, LocalUsage>>,
+    remote: BTreeMap<String, Shares>,
 }
 
 impl Usage {
     /// The number of API responses sent by other servers, and how many were errors.
     pub(crate) fn remote_api_counts(&self, account: &str) -> (u64, u64) {
         let all = self.remote.get(account).into_iter().flat_map(BTreeMap::values);
-        all.fold((0, 0), |(total, errors): (u64, u64), usage| {
+        all.fold((0, 0), |(total, errors): (u64, u64), Share { usage, .. }| {
             (total.saturating_add(usage.api_total), errors.saturating_add(usage.api_errors))
         })
     }
@@ -49,7 +63,7 @@ impl Usage {
     pub(crate) fn forget_peer(&mut self, peer: PeerId, engine: &mut Shard) {
         for (account, peers) in &mut self.remote {
             if peers.remove(&peer).is_some() {
-                engine.accounts().set_remote_usage(account, peers.values());
+                charge(account, peers, engine);
             }
         }
     }
@@ -59,14 +73,52 @@ impl Usage {
         let repeats = self.repeat_at <= cx.time;
         if repeats {
             self.repeat_at = cx.time + REPEAT;
+            self.expire(cx);
         }
-        for (account, local) in
-            cx.engine.accounts().local_usage(|account| self.published.contains_key(account))
-        {
+
+        // A Go server charges what this one published before its restart until it hears of zero.
+        let is_recovering = cx.meta.assignments().is_recovering();
+        let may_be_charged = |account: &str| {
+            self.published.contains_key(account)
+                || (!is_recovering && self.remote.contains_key(account))
+        };
+        let all = cx.engine.accounts().local_usage(may_be_charged);
+        for (account, local) in all {
             if repeats || self.published.get(account) != Some(&local) {
                 cx.out.send_system(&format!("{PREFIX}{account}.{}", cx.own), &encode(&local));
                 self.published.insert(account.to_owned(), local);
             }
+        }
+    }
+
+    /// Stops charging the bytes that other servers no longer hold.
+    fn expire(&mut self, cx: &ClusterContext<'_>) {
+        let assignments = cx.meta.assignments();
+        for (account, peers) in &mut self.remote {
+            for (&peer, share) in peers.iter_mut() {
+                let is_away = !cx.nodes.is_online(peer) && cx.meta_members().contains(&peer);
+                if is_away {
+                    share.valid_until = cx.time + VALID_FOR;
+                } else if cx.time < share.valid_until {
+                    continue;
+                }
+
+                let may_hold = |storage: StorageType| {
+                    let mut streams = assignments.streams(account).map(|it| &it.assignment);
+                    is_away
+                        && (assignments.is_recovering()
+                            || streams.any(|it| {
+                                it.group.has(peer) && it.stream.config.storage == storage
+                            }))
+                };
+                if !may_hold(StorageType::Memory) {
+                    share.usage.tiers.iter_mut().for_each(|tier| tier.memory = 0);
+                }
+                if !may_hold(StorageType::File) {
+                    share.usage.tiers.iter_mut().for_each(|tier| tier.storage = 0);
+                }
+            }
+            charge(account, peers, cx.engine);
         }
     }
 
@@ -79,10 +131,15 @@ impl Usage {
         };
         if cx.engine.accounts().is_enabled(account) && cx.meta_members().contains(&peer) {
             let peers = self.remote.entry(account.to_owned()).or_default();
-            peers.insert(peer, usage);
-            cx.engine.accounts().set_remote_usage(account, peers.values());
+            peers.insert(peer, Share { usage, valid_until: cx.time + VALID_FOR });
+            charge(account, peers, cx.engine);
         }
     }
+}
+
+/// Counts the shares of the other servers towards an account's limits.
+fn charge(account: &str, shares: &Shares, engine: &Shard) {
+    engine.accounts().set_remote_usage(account, shares.values().map(|share| &share.usage));
 }
 
 fn encode(usage: &LocalUsage) -> Vec<u8> {
@@ -131,6 +188,8 @@ fn decode(mut input: &[u8]) -> Option<LocalUsage> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
 
     #[test]
     fn usage_is_read_as_it_was_written_and_no_part_of_it_passes_for_more() {
@@ -144,5 +203,42 @@ mod tests {
             assert_eq!(decode(&bytes[..length]), None, "{length}");
         }
         assert_eq!(decode(&bytes[..32]).map(|usage| usage.tiers), Some(vec![tier("", 2)]));
+    }
+
+    #[test]
+    fn what_a_server_has_lost_in_a_restart_is_not_charged_whether_or_not_it_says_so() {
+        for says_so in [true, false] {
+            let mut cluster = TestCluster::with_stream(json!({
+                "storage": "memory", "num_replicas": 1, "placement": { "tags": ["s2"] },
+            }));
+            cluster.make_meta_leader(0);
+            cluster.api(0, "INFO", "");
+            cluster.fill(0..10);
+            assert!(cluster.charged_bytes(0) > 0);
+
+            if !says_so {
+                cluster.mute(&[PREFIX]);
+            }
+            cluster.stop(2);
+            cluster.start(2);
+            cluster.seconds(if says_so { 10 } else { 30 });
+            assert_eq!(cluster.charged_bytes(0), 0, "says so: {says_so}");
+        }
+    }
+
+    #[test]
+    fn a_server_that_is_down_is_charged_until_its_streams_are_deleted() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.make_meta_leader(0);
+        cluster.fill(0..10);
+        cluster.seconds(2);
+        let bytes = cluster.charged_bytes(0);
+        cluster.take_down(2);
+        cluster.seconds(30);
+        assert!(bytes > 0 && cluster.charged_bytes(0) == bytes);
+
+        cluster.api(0, "STREAM.DELETE.S", "");
+        cluster.seconds(7);
+        assert_eq!(cluster.charged_bytes(0), 0);
     }
 }

@@ -39,6 +39,17 @@ impl TestCluster {
     pub(crate) fn assert_space_comes_back(&mut self) {
         self.assert_bounded_at_rest();
         self.assert_deletion_leaves_nothing();
+        self.wait_until("an account without usage", |cluster| {
+            cluster.enabled_servers().all(|server| cluster.charged_bytes(server) == 0)
+        });
+    }
+
+    /// The bytes on all servers that one server counts towards the account's limits.
+    pub(crate) fn charged_bytes(&self, server: usize) -> u64 {
+        let accounts = self.meta_shard(server).engine().accounts();
+        let info = accounts.account_info_of(self.meta_of(server).meta.assignments(), "A");
+        let total = info.expect("the account").total;
+        total.memory + total.storage
     }
 
     /// Waits for five minutes at most until each stream, each log and the rest are within their bounds.
