@@ -13,8 +13,8 @@ use std::time::Duration;
 
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
-/// The report that a server is impaired is repeated within this.
-const IMPAIRED_FOR: Duration = Duration::from_secs(2);
+/// The report that a server is impaired, or refills, is repeated within this.
+const REPORTED_FOR: Duration = Duration::from_secs(2);
 
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
@@ -88,6 +88,8 @@ pub struct Node {
     pub has_left: bool,
     /// When it was last reported as [impaired](Nodes::is_impaired), if that was a moment ago.
     pub impaired_at: Option<Time>,
+    /// When it last reported that it [refills](Nodes::is_refilling), if that was a moment ago.
+    pub refilling_at: Option<Time>,
 }
 
 impl Node {
@@ -117,6 +119,7 @@ impl Node {
             reports: 1,
             has_left: false,
             impaired_at: None,
+            refilling_at: None,
         })
     }
 
@@ -242,6 +245,18 @@ impl Nodes {
         }
     }
 
+    /// Whether some replica on a server fetches messages, so that a consumer there might wait.
+    pub(crate) fn is_refilling(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| node.refilling_at.is_some())
+    }
+
+    /// Records a server's report that it refills.
+    pub(crate) fn mark_refilling(&mut self, peer: PeerId, now: Time) {
+        if let Some(node) = self.nodes.get_mut(&peer) {
+            node.refilling_at = Some(now);
+        }
+    }
+
     /// Adds or replaces a server: this one, or a routed one that has not sent statistics yet.
     pub fn insert(&mut self, node: Node) {
         self.nodes.insert(peer_id(&node.name), node);
@@ -274,6 +289,7 @@ impl Nodes {
         if let Some(known) = self.nodes.get(&peer) {
             if known.server_id == node.server_id {
                 node.impaired_at = known.impaired_at;
+                node.refilling_at = known.refilling_at;
                 node.reports = known.reports.saturating_add(1);
                 node.has_left = known.has_left;
                 node.online = !known.has_left;
@@ -318,7 +334,8 @@ impl Nodes {
         mut is_reachable: impl FnMut(PeerId, &Node) -> bool,
     ) {
         for node in self.nodes.values_mut() {
-            node.impaired_at.take_if(|at| *at + IMPAIRED_FOR <= now);
+            node.impaired_at.take_if(|at| *at + REPORTED_FOR <= now);
+            node.refilling_at.take_if(|at| *at + REPORTED_FOR <= now);
         }
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
             node.online = !node.has_left

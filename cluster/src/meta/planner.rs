@@ -179,12 +179,14 @@ impl Planner<'_> {
         }
     }
 
-    /// The peers in random order, online ones first.
+    /// The peers in random order: online ones first, and among them those that can serve at once.
     fn online_first(&mut self, peers: &[PeerId]) -> Vec<PeerId> {
         let mut peers = peers.to_vec();
         shuffle(&mut peers, self.random);
         let nodes = self.choice.nodes;
-        peers.sort_by_key(|peer| (!nodes.is_online(*peer), nodes.is_impaired(*peer)));
+        peers.sort_by_key(|peer| {
+            (!nodes.is_online(*peer), nodes.is_impaired(*peer), nodes.is_refilling(*peer))
+        });
         peers
     }
 

@@ -6,7 +6,7 @@
 use super::api::{consumer, interest_barrier, passed_requests};
 use super::assets::{consumer_barrier, migration, restore, watchers};
 use super::meta::broken_routes;
-use super::meta::membership::IMPAIRED_SUBJECT;
+use super::meta::membership::{IMPAIRED_SUBJECT, REFILLING_SUBJECT};
 use super::meta::results::Report;
 use super::meta::{legacy_leaders, move_queue};
 use super::monitor::usage;
@@ -75,6 +75,10 @@ impl ClusterState {
             && let Ok(peer) = payload[..].try_into()
         {
             cx.nodes.mark_impaired(PeerId(peer), cx.time);
+        } else if subject == REFILLING_SUBJECT
+            && let Ok(peer) = payload[..].try_into()
+        {
+            cx.nodes.mark_refilling(PeerId(peer), cx.time);
         } else if subject.starts_with(interest_barrier::PREFIX) {
             interest_barrier::answer(message, cx);
         } else if let Some(copy) = passed_requests::unpack(subject, message) {
@@ -150,6 +154,7 @@ impl ClusterState {
             format!("{}>", usage::PREFIX),
             migrations.responses(),
             IMPAIRED_SUBJECT.to_owned(),
+            REFILLING_SUBJECT.to_owned(),
             broken_routes::SUBJECT.to_owned(),
             interest_barrier::subject(cx.own),
             passed_requests::subjects(cx.own),

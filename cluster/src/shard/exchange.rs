@@ -48,6 +48,8 @@ pub struct Shared {
     pub(super) groups: Total,
     /// The catch-ups that this server serves.
     pub(super) catch_ups: Total,
+    /// This server's replicas that fetch messages.
+    pub(super) refills: Total,
     /// The bytes that the catch-ups of this server's replicas have stored and not synced.
     pub(super) unsynced_bytes: Total,
     pub(super) forwarded: Forwarded,
@@ -98,6 +100,7 @@ impl Shared {
         Arc::new(Shared {
             groups: total(),
             catch_ups: total(),
+            refills: total(),
             unsynced_bytes: total(),
             forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),

@@ -194,6 +194,7 @@ pub(crate) fn propose_move(
     cx: &mut ClusterContext<'_>,
 ) {
     shuffle(&mut peers, cx.random);
+    peers.sort_by_key(|peer| cx.nodes.is_refilling(*peer));
     peers.truncate(1);
     watcher.group.preferred = peers.first().copied();
     watcher.group.peers = peers;

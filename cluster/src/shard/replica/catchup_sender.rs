@@ -54,7 +54,7 @@ struct CatchupSender {
     takes_headers: bool,
     /// The replica has asked this server for a repair, leader or not.
     is_repair: bool,
-    /// The replica fetches lost messages, for which readers wait.
+    /// Readers wait for the messages.
     is_urgent: bool,
     in_flight: usize,
     last_seen: Time,
@@ -401,6 +401,7 @@ impl CatchupSender {
 mod tests {
     use crate::entries::stream::StreamOp;
     use crate::shard::Settings;
+    use crate::shard::meta::membership::REFILLING_SUBJECT;
     use crate::shard::tests::balancing::slow;
     use crate::shard::tests::operator::assert_has;
     use crate::shard::tests::script::numbers;
@@ -470,18 +471,60 @@ mod tests {
         }
     }
 
+    fn stored_on(cluster: &TestCluster, server: usize) -> u64 {
+        let engine = cluster.running(server).engine();
+        let stream = engine.hosted("A", "S").and_then(|id| engine.stream(id));
+        stream.map_or(0, |stream| stream.last_sequence().get())
+    }
+
+    fn begin_refill(cluster: &mut TestCluster, server: usize) {
+        cluster.wipe(server);
+        cluster.start(server);
+        cluster.wait_until("the first message", |cluster| stored_on(cluster, server) > 0);
+    }
+
+    /// Creates consumers with one replica until one is on `server`. Returns false if none gets there.
+    fn places_consumer_on(cluster: &mut TestCluster, server: usize) -> bool {
+        (0..30).any(|n| {
+            let name = format!("c{n}");
+            cluster.add_durable(&name, json!({ "num_replicas": 1 }));
+            cluster.peers(&format!("S.{name}")) == [server]
+        })
+    }
+
+    /// A Go meta leader does not hear that a server refills.
+    #[test]
+    fn a_new_consumer_avoids_a_refill_or_else_lifts_its_rate() {
+        for is_heard in [true, false] {
+            let mut cluster = slow(3, 3);
+            let followers = cluster.followers("S");
+            cluster.make_meta_leader(followers[1]);
+            if !is_heard {
+                cluster.mute(&[REFILLING_SUBJECT]);
+            }
+            begin_refill(&mut cluster, followers[0]);
+            cluster.seconds(1);
+            assert_eq!(places_consumer_on(&mut cluster, followers[0]), !is_heard);
+            assert_eq!(stored_on(&cluster, followers[0]) < 200, is_heard);
+        }
+    }
+
+    #[test]
+    fn a_refill_has_no_rate_while_a_consumer_of_its_server_waits() {
+        let mut cluster = slow(3, 3);
+        let follower = cluster.followers("S")[0];
+        assert!(places_consumer_on(&mut cluster, follower));
+        begin_refill(&mut cluster, follower);
+        cluster.seconds(2);
+        assert_eq!(stored_on(&cluster, follower), 200);
+    }
+
     #[test]
     fn a_catch_up_keeps_to_its_rate_until_the_quorum_depends_on_it() {
         let mut cluster = slow(3, 3);
         let followers = cluster.followers("S");
-        let stored = |cluster: &TestCluster| {
-            let engine = cluster.running(followers[0]).engine();
-            let stream = engine.hosted("A", "S").and_then(|id| engine.stream(id));
-            stream.map_or(0, |stream| stream.last_sequence().get())
-        };
-        cluster.wipe(followers[0]);
-        cluster.start(followers[0]);
-        cluster.wait_until("the first message", |cluster| stored(cluster) > 0);
+        let stored = |cluster: &TestCluster| stored_on(cluster, followers[0]);
+        begin_refill(&mut cluster, followers[0]);
         cluster.seconds(8);
         assert!((75..=85).contains(&stored(&cluster)), "{} messages", stored(&cluster));
 

@@ -139,11 +139,14 @@ impl Replicas {
         }
 
         cx.groups.reopen_due(cx.time, cx.now, cx.out);
+        let mut refills = 0;
         for id in cx.work.stalled.clone() {
             if let Some(replica) = self.streams.get_mut(&id) {
                 replica.check_catch_up(cx);
+                refills += usize::from(replica.is_catching_up());
             }
         }
+        cx.shards.shared().refills.set(cx.shard.index, refills);
 
         self.senders.stop_finished(&self.streams, cx);
         self.scrub.end(&self.streams, cx);

@@ -82,6 +82,8 @@ pub(crate) struct CatchUp {
     has_job: bool,
     /// The [`SOURCE_POSITIONS`] of the open request were given to a job.
     has_positions: bool,
+    /// The open request is [urgent](SyncRequest::urgent).
+    is_urgent: bool,
     /// When to ask again.
     due: Time,
     reported: Time,
@@ -167,11 +169,22 @@ impl StreamReplica {
         cx.out.log(Level::Info, &text);
     }
 
+    /// Whether readers that no other replica can serve wait for the catch-up: those of lost
+    /// messages, or a consumer that is only on this server.
+    fn is_catch_up_urgent(&self, cx: &ClusterContext<'_>) -> bool {
+        let Some(catch_up) = &self.progress.catch_up else { return false };
+        let assigned = cx.meta.assignments().stream(&self.account, &self.name);
+        let mut consumers = assigned.into_iter().flat_map(|stream| stream.consumers.values());
+        catch_up.repair.is_some() || consumers.any(|it| it.group.peers == [cx.own])
+    }
+
     /// Asks the leader for what is still missing, with a new inbox: late messages of an earlier
     /// request would be out of order.
     pub(super) fn request_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
         self.close_inbox(cx);
+        let is_urgent = self.is_catch_up_urgent(cx);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
+        catch_up.is_urgent = is_urgent;
         let Some((stream, raft)) = cx.engine.stream(self.stream).zip(cx.groups.raft(self.id))
         else {
             return;
@@ -188,7 +201,7 @@ impl StreamReplica {
             min_applied: raft.log_start().index.0,
             group: String::new(),
             state_headers: true,
-            urgent: catch_up.repair.is_some(),
+            urgent: is_urgent,
         };
 
         let mut subject = self.sync.clone();
@@ -451,10 +464,16 @@ impl StreamReplica {
         }
     }
 
-    /// Logs the progress of a long catch-up, and repeats the request of a stalled one.
+    /// Logs the progress of a long catch-up, and repeats the request of one that has stalled, or
+    /// whose urgency has changed.
     pub(in crate::shard::replica) fn check_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
+        let is_urgent = self.is_catch_up_urgent(cx);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
-        let is_due = catch_up.due <= cx.time && !catch_up.has_messages();
+        // A Go leader keeps to no rate.
+        let changes_pace = is_urgent != catch_up.is_urgent
+            && !catch_up.has_job
+            && self.leader.is_some_and(|leader| cx.has_extensions(leader));
+        let is_due = changes_pace || (catch_up.due <= cx.time && !catch_up.has_messages());
         if catch_up.reported + REPORT_EVERY <= cx.time {
             catch_up.reported = cx.time;
             self.report_catch_up(cx);
