@@ -211,6 +211,19 @@ fn take_batch_position(operation: u8, mut body: Bytes) -> Option<(BatchPosition,
         .then(|| (batch_position, *inner, body.slice_ref(rest)))
 }
 
+/// The length of an entry's compressed message once it is unpacked; `None` if it has none.
+pub(crate) fn unpacked_len(entry: &Bytes) -> Option<usize> {
+    let packed = match *entry.first()? {
+        MESSAGE_COMPRESSED => entry.slice(1..),
+        operation @ (BATCHED | BATCH_COMMIT) => {
+            let (_, inner, rest) = take_batch_position(operation, entry.slice(1..))?;
+            (inner == MESSAGE_COMPRESSED).then_some(rest)?
+        }
+        _ => return None,
+    };
+    minlz::decode_len(&packed).ok().map(|(length, _)| length)
+}
+
 /// Encodes entries into slices of one buffer.
 ///
 /// # Errors

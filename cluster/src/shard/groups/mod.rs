@@ -15,10 +15,11 @@ mod unapplied;
 mod work_queue;
 
 use super::is_over_after;
+use crate::entries::stream::unpacked_len;
 use crate::raft::storage::{GroupLog, LogJob, LogOptions};
 use crate::raft::types::{
-    Entry, EntryKind, ExtensionKind, Found, Index, LogEvent, LogRead, PeerId, PeerState, Record,
-    Snapshot, Term,
+    Entry, EntryKind, ExtensionKind, Found, Index, LogEvent, LogRead, LogReadOutcome, PeerId,
+    PeerState, Record, Snapshot, Term,
 };
 use crate::raft::{Config, Effects, Event, Incoming, Input, Notice, Raft, RaftError, Time};
 use crate::raft::{Liveness, Parameters, State};
@@ -45,6 +46,9 @@ use xxhash_rust::xxh64::xxh64;
 const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
 /// Bytes that are read from a log at once.
 const READ_BYTES: usize = 1 << 20;
+/// The most that the entries before the snapshot, in one read for a member, may unpack to. A log
+/// keeps one block of such entries, which is 16 reads.
+const MAX_UNPACKED_BYTES: usize = 2 << 20;
 /// The most idle logs that a stop closes. Each may take two syncs, and is complete without.
 const MAX_CLOSED_AT_STOP: usize = 1_024;
 /// How long a group's turn to hold an election lasts. One that has no quorum must not keep all
@@ -853,6 +857,7 @@ impl Groups {
                     LogEvent::Read(outcome) if outcome.read.peer == SELF => {
                         self.read_again(id, outcome.found);
                     }
+                    LogEvent::Read(outcome) => self.send_read(id, outcome, now, out),
                     event => self.step(id, Input::Log(event), now, out),
                 }
             }
@@ -869,6 +874,25 @@ impl Groups {
         let Some(group) = self.groups.get_mut(&id) else { return };
         group.transport.send_held(out);
         self.work.cancel_records(id);
+    }
+
+    /// Sends a member what was read for it. The few entries that a log keeps behind its snapshot may
+    /// unpack to gigabytes. The member then gets the snapshot, and the messages by a paced catch-up.
+    fn send_read(&mut self, id: GroupId, outcome: LogReadOutcome, now: Time, out: &mut dyn Host) {
+        let Some(group) = self.groups.get_mut(&id) else { return };
+        if let Found::Entries(records) = &outcome.found {
+            let start = group.raft.log_start().index;
+            let covered = records.iter().take_while(|it| it.entry.position().index <= start);
+            let entries = covered.flat_map(|record| &record.entry.entries);
+            let operations = entries.filter(|entry| entry.kind == EntryKind::Normal);
+            let lengths = operations.filter_map(|entry| unpacked_len(&entry.data));
+            if lengths.fold(0, usize::saturating_add) > MAX_UNPACKED_BYTES {
+                // A read of no entries finds the snapshot.
+                let through = outcome.read.from.before();
+                return group.log.read(LogRead { through, ..outcome.read });
+            }
+        }
+        self.step(id, Input::Log(LogEvent::Read(outcome)), now, out);
     }
 
     /// Takes the committed entries that were read from the log because they had left memory.

@@ -15,7 +15,7 @@ use bytes::Bytes;
 pub struct Compaction {
     /// Entries of a stream's log.
     pub stream_entries: u64,
-    /// Bytes of a stream's log on disk; a quarter of it for a log in memory.
+    /// Bytes of a stream's log on disk, uncompressed; a quarter of it for a log in memory.
     pub stream_bytes: usize,
     /// Operations in a consumer's log.
     pub consumer_operations: usize,
@@ -69,6 +69,7 @@ impl PendingSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::Settings;
     use crate::shard::tests::test_cluster::TestCluster;
     use jetstream::disk::Disk;
     use std::path::{Path, PathBuf};
@@ -117,5 +118,22 @@ mod tests {
         assert_eq!((pending.end(false), pending.is_waiting()), (None, false));
         pending.begin(Index(2), Bytes::new());
         assert_eq!(pending.end(true), Some((Index(2), Bytes::new())));
+    }
+
+    /// They neither led to a snapshot nor left the log's files with one, so no rate applied.
+    #[test]
+    fn compressible_messages_reach_a_returning_replica_by_a_catch_up() {
+        let compaction = Compaction { stream_bytes: 1 << 20, ..Compaction::default() };
+        let mut cluster = TestCluster::with(3, Settings { compaction, ..Settings::default() }, 0);
+        cluster.add_stream(serde_json::json!({}));
+        cluster.take_down(2);
+        let body = "x".repeat(400_000);
+        for _ in 0..10 {
+            cluster.send("s.a", "", &body);
+        }
+
+        cluster.start(2);
+        assert_eq!(cluster.content("S").len(), 10);
+        assert!(cluster.log().contains("Catchup for stream 'A > S' complete"), "{}", cluster.log());
     }
 }

@@ -64,7 +64,8 @@ pub(super) struct Progress {
     /// The end of the last catch-up. No log here has the messages up to it, so only a sync of the
     /// store keeps them.
     pub fetched: StreamSequence,
-    /// Bytes of entries applied since the last snapshot.
+    /// Bytes of entries applied since the last snapshot. Messages count uncompressed, because a
+    /// replica that refills from the log stores them at no limited rate.
     pub bytes: usize,
     /// The store is being synced so that the log can go. Nothing is applied until that is over.
     pub is_frozen: bool,
@@ -283,7 +284,8 @@ impl StreamReplica {
         }
 
         let applied = entries.iter().take(next.map_or(usize::MAX, |next| next - from));
-        self.progress.bytes += applied.map(|entry| entry.data.len()).sum::<usize>();
+        self.progress.bytes +=
+            applied.map(|entry| entry.data.len()).sum::<usize>().max(message_bytes);
         if let Some(next) = next {
             self.progress.unfinished = Some((record.clone(), next));
             cx.work.stalled.insert(self.id);
