@@ -2,7 +2,7 @@
 
 use super::Findings;
 use crate::raft::storage::LOGS_DIR;
-use crate::shard::{CONFLICTS_DIR, ORPHANS_DIR};
+use crate::shard::{CONFLICTS_DIR, ESCAPED_SLASH, ORPHANS_DIR};
 use jetstream::disk::{Disk, if_exists};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -88,7 +88,7 @@ impl Layout {
                     findings.note(dir.display(), "it is left out: its name is not an orphan's");
                     continue;
                 };
-                let (account, name) = (account.to_owned(), name.to_owned());
+                let (account, name) = (account.replace(ESCAPED_SLASH, "/"), name.to_owned());
                 self.streams.insert(StreamPlace { account, name, set_aside: Some(dir) });
             }
         }

@@ -43,7 +43,7 @@ use assets::assignments::Hosting;
 use assets::held_requests::HeldRequests;
 use assets::leadership::{Leadership, awaits_successor};
 use assets::orphan_sweeper::OrphanSweeper;
-pub(crate) use assets::orphans::{CONFLICTS_DIR, ORPHANS_DIR};
+pub(crate) use assets::orphans::{CONFLICTS_DIR, ESCAPED_SLASH, ORPHANS_DIR};
 use assets::watchers::LeavingWatchers;
 use context::{ClusterContext, Services};
 use control::Timers;

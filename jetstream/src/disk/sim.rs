@@ -146,6 +146,8 @@ struct State {
     descriptors: Option<usize>,
     open: usize,
     read_only: bool,
+    /// The directories on other file systems, and whether each is a symbolic link.
+    mounts: BTreeMap<PathBuf, bool>,
     outage: Outage,
     counts: SyncCounts,
     power_losses: u64,
@@ -442,6 +444,12 @@ impl SimDisk {
     /// Forbids or allows creating files and directories.
     pub fn set_read_only(&self, read_only: bool) {
         self.state.lock().read_only = read_only;
+    }
+
+    /// Lets no rename enter or leave a directory, as if it were on another file system. If it
+    /// `is_link`, listings do not show it as a directory.
+    pub fn mount(&self, dir: impl Into<PathBuf>, is_link: bool) {
+        self.state.lock().mounts.insert(dir.into(), is_link);
     }
 
     /// Whether a file or directory exists, whatever faults are injected.
@@ -867,7 +875,8 @@ impl Disk for SimDisk {
             .filter(|(path, _)| path.parent() == Some(dir))
             .filter_map(|(path, node)| {
                 let name = path.file_name()?.to_str()?.to_owned();
-                Some(DirEntry { name, is_dir: *node == Node::Dir })
+                let is_link = state.mounts.get(path) == Some(&true);
+                Some(DirEntry { name, is_dir: *node == Node::Dir && !is_link })
             })
             .collect();
         entries.sort();
@@ -894,6 +903,9 @@ impl Disk for SimDisk {
         if !state.names.contains_key(from) {
             state.read_call()?;
             return Err(not_found());
+        }
+        if state.mounts.keys().any(|dir| from.starts_with(dir) != to.starts_with(dir)) {
+            return Err(io::ErrorKind::CrossesDevices.into());
         }
         state.rename_or_unlink(NameChange::Rename(from.to_path_buf(), to.to_path_buf()))
     }
@@ -968,6 +980,10 @@ impl Disk for SimDisk {
         }
         state.make_durable(dir, usize::MAX);
         late.map_or(Ok(()), Err)
+    }
+
+    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.state.lock().mounts.contains_key(path))
     }
 
     fn cache_id(&self, _: &Path) -> Option<String> {

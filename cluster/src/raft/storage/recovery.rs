@@ -31,11 +31,15 @@ pub struct StoredLogs {
     pub secrets: Secrets,
 }
 
-/// The directories in `dir` that are not hidden; none if it is missing.
+/// The directories in `dir` that are not hidden, also linked ones; none if it is missing.
 fn subdirectories(disk: &dyn Disk, dir: &Path) -> StoreResult<Vec<String>> {
     match disk.list(dir) {
         Ok(entries) => {
-            let dirs = entries.into_iter().filter(|it| it.is_dir && !it.name.starts_with('.'));
+            // No log can be opened behind a link that cannot be followed.
+            let leads_to_dir =
+                |name: &str| disk.metadata(&dir.join(name)).is_ok_and(|it| it.is_dir);
+            let shown = entries.into_iter().filter(|it| !it.name.starts_with('.'));
+            let dirs = shown.filter(|it| it.is_dir || leads_to_dir(&it.name));
             Ok(dirs.map(|it| it.name).collect())
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

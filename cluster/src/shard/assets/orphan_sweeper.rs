@@ -11,7 +11,7 @@ use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use jetstream::shard::{Level, Unusable};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// How long an orphaned stream is kept.
 const KEPT_SECONDS: i64 = 24 * 60 * 60;
@@ -126,29 +126,39 @@ impl OrphanSweeper {
         }
         self.next_sweep = Some(cx.time + SWEEP_INTERVAL);
 
-        let dir = cx.logs_dir().with_file_name(ORPHANS_DIR);
-        let disk = cx.engine.disk();
-        let is_low = disk.free_bytes(&dir).is_some_and(|free| free < LOW_SPACE_BYTES);
-        let entries = match cx.engine.files().list(&dir) {
-            Ok(entries) => entries,
-            Err(error) => {
-                return cx.out.warn_rate_limited(&format!("JetStream keeps its orphans: {error}"));
-            }
-        };
-
-        for entry in entries {
-            let since = entry.name.split('.').next().and_then(|since| since.parse::<i64>().ok());
-            if since.is_some_and(|since| {
-                is_low || since.saturating_add(KEPT_SECONDS) <= cx.now.seconds()
-            }) {
-                cx.out.log(
-                    Level::Info,
-                    &format!("Deleting the files of orphaned stream {}", entry.name),
-                );
-                cx.groups.remove_dir(disk.clone(), dir.join(entry.name));
+        let files = cx.engine.files();
+        let mut dirs = BTreeSet::from([cx.logs_dir().with_file_name(ORPHANS_DIR)]);
+        match files.stored_accounts(&cx.engine.accounts().account_names()) {
+            Ok(all) => dirs.extend(all.iter().map(|it| files.account_dir(it).join(ORPHANS_DIR))),
+            Err(error) => report_kept(&error, cx),
+        }
+        for dir in dirs {
+            if let Err(error) = delete_expired(&dir, cx) {
+                report_kept(&error, cx);
             }
         }
     }
+}
+
+fn report_kept(error: &Unusable, cx: &mut ClusterContext<'_>) {
+    cx.out.warn_rate_limited(&format!("JetStream keeps its orphans: {error}"));
+}
+
+/// Deletes the streams in `dir` that were set aside long enough, or all if its disk needs the room.
+fn delete_expired(dir: &Path, cx: &mut ClusterContext<'_>) -> Result<(), Unusable> {
+    let disk = cx.engine.disk();
+    let is_low = || disk.free_bytes(dir).is_some_and(|free| free < LOW_SPACE_BYTES);
+    for entry in cx.engine.files().list(dir)? {
+        let since = entry.name.split('.').next().and_then(|since| since.parse::<i64>().ok());
+        if since
+            .is_some_and(|since| since.saturating_add(KEPT_SECONDS) <= cx.now.seconds() || is_low())
+        {
+            let text = format!("Deleting the files of orphaned stream {}", entry.name);
+            cx.out.log(Level::Info, &text);
+            cx.groups.remove_dir(disk.clone(), dir.join(entry.name));
+        }
+    }
+    Ok(())
 }
 
 /// Removes directories in the background. They are moved away first, because their names may be
@@ -224,10 +234,28 @@ mod tests {
         cluster.discard_log(None);
         cluster.start(2);
         assert_all_served(&mut cluster, 3);
-        assert_eq!(
-            cluster.meta_shard(2).engine().files().stored_stream_names().expect("readable").len(),
-            3
-        );
+        let stored = cluster.meta_shard(2).engine().files().stored_stream_names(&[]);
+        assert_eq!(stored.expect("readable").len(), 3);
         assert_eq!(cluster.stored_logs(2).len(), 6);
+    }
+
+    #[test]
+    fn orphans_of_an_account_on_another_file_system_are_set_aside_and_expire_there() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let layouts = [("/js/A", false), ("/js/A", true), ("/js/$SYS", true)];
+        for (server, (mounted, is_link)) in layouts.into_iter().enumerate() {
+            cluster.stop(server);
+            for dir in ["/js/A/streams/X/msgs", "/js/A/.orphans/1.A.OLD"] {
+                cluster.disk(server).create_dir_all(dir.as_ref()).expect("a directory");
+            }
+            cluster.disk(server).mount(mounted, is_link);
+            cluster.start(server);
+        }
+
+        cluster.seconds(super::SWEEP_INTERVAL.as_secs() + 10);
+        for server in 0..3 {
+            let kept = cluster.disk(server).list("/js/A/.orphans".as_ref()).expect("a directory");
+            assert!(kept.len() == 1 && kept[0].name.ends_with(".A.X"), "{server}: {kept:?}");
+        }
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! The server looks for orphans only after a meta leader has confirmed the assignments. It never
 //! deletes a stream for being unknown: the stream's directory moves to `.orphans` in that of
-//! the system account, and stays there for a day. A server without meta state, such as a single server that
-//! was given a `cluster` block, proposes its streams as assignments.
+//! the system account, or of its own account if the two are on different mounts, and stays there
+//! for a day. A server without meta state, such as a single server that was given a `cluster`
+//! block, proposes its streams as assignments.
 //!
 //! Each stream shard checks its own streams. When all have finished, the meta shard removes the
 //! logs that nobody uses ([`super::orphan_sweeper`]).
@@ -26,6 +27,7 @@ use jetstream::config::{StorageType, StreamMeta};
 use jetstream::disk::{Durability, FileName};
 use jetstream::shard::{Level, StreamKey, Unusable};
 use std::collections::BTreeSet;
+use std::io;
 use std::path::PathBuf;
 use std::task::{Poll, ready};
 use sublist::subject::subjects_collide;
@@ -33,6 +35,8 @@ use sublist::subject::subjects_collide;
 /// The directory of streams that were set aside, each named
 /// `<seconds since 1970>.<account>.<stream>`.
 pub(crate) const ORPHANS_DIR: &str = ".orphans";
+/// Stands for a slash of an account's name in the name of a stream that was set aside.
+pub(crate) const ESCAPED_SLASH: &str = "%2F";
 /// The directory of streams that the cluster could not take over. They stay until an operator
 /// removes them.
 pub(crate) const CONFLICTS_DIR: &str = ".conflicts";
@@ -200,9 +204,14 @@ pub(super) fn adoption_file(cx: &ClusterContext<'_>) -> PathBuf {
     cx.logs_dir().join(ADOPTION_FILE)
 }
 
+/// The accounts and names of this server's streams that have a directory.
+fn all_stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, Unusable> {
+    cx.engine.files().stored_stream_names(&cx.engine.accounts().account_names())
+}
+
 /// The accounts and names of this shard's streams that have a directory.
 fn stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, Unusable> {
-    let mut streams = cx.engine.files().stored_stream_names()?;
+    let mut streams = all_stored_streams(cx)?;
     streams.retain(|StreamKey { account, name }| cx.shard.holds(account, name));
     Ok(streams)
 }
@@ -247,7 +256,7 @@ fn check_stream(
 /// Records that the stored streams are new to the meta group, so that they are not treated as
 /// orphans.
 pub(crate) fn begin_adoption(cx: &mut ClusterContext<'_>) {
-    if cx.engine.files().stored_stream_names().is_ok_and(|streams| streams.is_empty()) {
+    if all_stored_streams(cx).is_ok_and(|streams| streams.is_empty()) {
         return;
     }
     let disk = cx.engine.disk();
@@ -455,9 +464,15 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterCont
         return false;
     }
 
-    let dir = cx.logs_dir().with_file_name(if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR });
-    let to = dir.join(FileName::of(&format!("{}.{account}.{name}", cx.now.seconds())));
-    let moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
+    let dir = if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR };
+    let label = format!("{}.{}.{name}", cx.now.seconds(), account.replace('/', ESCAPED_SLASH));
+    let mut to = cx.logs_dir().with_file_name(dir).join(FileName::of(&label));
+    let mut moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
+    // Only the attempt tells: a bind mount has the device number of its parent.
+    if moved.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices) {
+        to = cx.engine.files().account_dir(account).join(dir).join(FileName::of(&label));
+        moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
+    }
 
     let to = to.display();
     let text = match &moved {

@@ -39,6 +39,11 @@ impl StoredStreams {
 }
 
 impl Files {
+    /// The directory of an account.
+    pub fn account_dir(&self, account: &str) -> PathBuf {
+        self.settings().paths().account(account)
+    }
+
     /// The directory of a stream.
     pub fn stream_dir(&self, account: &str, stream: &str) -> PathBuf {
         self.settings().paths().stream(account, stream)
@@ -72,20 +77,35 @@ impl Files {
         Ok(dirs.map(|entry| entry.name).collect())
     }
 
-    /// The accounts that have a directory. The store may be the root of a file system.
-    fn stored_accounts(&self) -> Result<Vec<String>, Unusable> {
-        let mut accounts = self.subdirectories(&self.settings().store_dir)?;
-        accounts.retain(|name| name != "lost+found");
-        Ok(accounts)
+    /// The entries of the store that may be directories of accounts, or links to such. The store
+    /// may be the root of a file system.
+    fn account_entries(&self) -> Result<Vec<DirEntry>, Unusable> {
+        let mut entries = self.list(&self.settings().store_dir)?;
+        entries.retain(|entry| !entry.name.starts_with('.') && entry.name != "lost+found");
+        Ok(entries)
     }
 
-    /// The accounts and names of the streams that have a directory.
+    /// The accounts that may have a directory. A link counts only under the name of a `known`
+    /// account, or of one that an operator may have signed: any other may lead to a backup, or to
+    /// the streams of another account.
+    ///
+    /// # Errors
+    /// The store cannot be listed.
+    pub fn stored_accounts(&self, known: &[String]) -> Result<Vec<String>, Unusable> {
+        let mut entries = self.account_entries()?;
+        entries.retain(|it| it.is_dir || is_account_key(&it.name) || known.contains(&it.name));
+        let nested = known.iter().filter(|name| name.contains('/')).cloned();
+        Ok(entries.into_iter().map(|entry| entry.name).chain(nested).collect())
+    }
+
+    /// The accounts and names of the streams that have a directory. For `known` see
+    /// [`Files::stored_accounts`].
     ///
     /// # Errors
     /// A directory cannot be listed.
-    pub fn stored_stream_names(&self) -> Result<Vec<StreamKey>, Unusable> {
+    pub fn stored_stream_names(&self, known: &[String]) -> Result<Vec<StreamKey>, Unusable> {
         let mut all = Vec::new();
-        for account in self.stored_accounts()? {
+        for account in self.stored_accounts(known)? {
             let streams = self.subdirectories(&self.settings().paths().streams(&account))?;
             all.extend(streams.iter().map(|stream| StreamKey::new(&account, stream)));
         }
@@ -155,9 +175,9 @@ impl Files {
         if self.settings().clustered.is_none() {
             return;
         }
-        let accounts = self.stored_accounts().inspect_err(|error| report_leftovers(error, out));
+        let accounts = self.account_entries().inspect_err(|error| report_leftovers(error, out));
         for account in accounts.into_iter().flatten() {
-            for dir in self.hidden_in(&self.settings().paths().streams(&account), out) {
+            for dir in self.hidden_in(&self.settings().paths().streams(&account.name), out) {
                 if let Err(warning) = self.remove_deleted_stream(&dir) {
                     out.log(Level::Warn, &warning);
                 }
@@ -251,6 +271,12 @@ impl Files {
     }
 }
 
+/// Whether a name has the form of an account's public key.
+fn is_account_key(name: &str) -> bool {
+    let is_base32 = |byte: u8| matches!(byte, b'A'..=b'Z' | b'2'..=b'7');
+    name.len() == 56 && name.starts_with('A') && name.bytes().all(is_base32)
+}
+
 /// The label in a name that [`hide_dir`](crate::disk::hide_dir) can have given.
 fn label_of(hidden: &str) -> Option<&str> {
     let name = hidden.strip_prefix('.')?;
@@ -330,5 +356,22 @@ mod tests {
         server.restart();
         assert_eq!(server.engine.check_health("", "", ""), Ok(()));
         assert_eq!(server.api("STREAM.NAMES", "")["total"], 1);
+    }
+
+    #[test]
+    fn streams_are_found_below_nested_names_and_behind_the_links_of_accounts_only() {
+        let disk = Arc::new(SimDisk::new(1));
+        let bench = Bench::on(disk.clone());
+        let files = bench.engine.files();
+        let key = "A".repeat(56);
+        for account in [key.as_str(), "backup", "linked", "team/a"] {
+            disk.create_dir_all(&files.stream_dir(account, "S")).expect("room");
+            disk.mount(files.account_dir(account), true);
+        }
+
+        let known = ["linked", "team/a"].map(str::to_owned);
+        let streams = files.stored_stream_names(&known).expect("readable");
+        let accounts = Vec::from_iter(streams.into_iter().map(|it| it.account));
+        assert_eq!(accounts, [key.as_str(), "linked", "team/a"]);
     }
 }
