@@ -155,6 +155,9 @@ impl ServerShard {
 
     /// Makes this shard part of a cluster member. The engine must already know its accounts, and
     /// the meta shard must join first.
+    ///
+    /// # Errors
+    /// The server must not start, because it would lose its stored streams.
     pub fn join_cluster(
         &mut self,
         settings: Settings,
@@ -162,13 +165,14 @@ impl ServerShard {
         seed: u64,
         now: Timestamp,
         out: &mut dyn Host,
-    ) {
+    ) -> Result<(), String> {
         let mut services = Services::new(settings, self.engine.shard(), shared, seed, now);
         let state = ClusterState::new(&services.settings, &mut services.random);
         self.cluster = Some(Box::new(Cluster { state, services }));
         if let Some((cluster, mut cx)) = self.split(now, out) {
-            cluster.start(&mut cx);
+            cluster.start(&mut cx)?;
         }
+        Ok(())
     }
 
     /// Call after each change to the engine's accounts. Otherwise an account that is removed and
@@ -492,7 +496,7 @@ impl ClusterState {
         }
     }
 
-    fn start(&mut self, cx: &mut ClusterContext<'_>) {
+    fn start(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), String> {
         let mut subjects = self.control_subjects(cx);
         let [relay, lists] = self.router.subjects();
         if cx.shards.is_meta_shard() {
@@ -517,10 +521,12 @@ impl ClusterState {
         cx.out.subscribe(system, client, &forwarded, None, Target::Forwarded);
 
         if cx.shards.is_meta_shard() {
+            self.prepare_adoption(cx)?;
             self.disk_reserve = Some(cx.settings.disk_reserve(cx.engine));
             self.start_meta(cx);
             self.start_membership(cx);
         }
+        Ok(())
     }
 
     /// Handles the groups' events, and applies a bounded number of committed entries.

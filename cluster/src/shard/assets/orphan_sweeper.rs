@@ -35,9 +35,9 @@ pub(crate) struct OrphanSweeper {
 impl OrphanSweeper {
     /// Records that this server has started without meta state, so that its streams are offered to
     /// the cluster.
-    pub(crate) fn start_as_new_member(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn start_as_new_member(&mut self, cx: &ClusterContext<'_>) -> Result<(), String> {
         self.is_new_member = true;
-        begin_adoption(cx);
+        begin_adoption(cx)
     }
 
     /// Has the stream shards compare what is stored with the confirmed assignments.

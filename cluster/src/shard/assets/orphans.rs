@@ -9,7 +9,8 @@
 //! Each stream shard checks its own streams. When all have finished, the meta shard removes the
 //! logs that nobody uses ([`super::orphan_sweeper`]).
 //!
-//! Invariant: no stream is deleted here unless its deletion was committed.
+//! Invariant: no stream is deleted here unless its deletion was committed. An adoption is recorded
+//! before there is meta state, and lasts until each stream is assigned or among the conflicts.
 
 use super::{Assets, Files, ready_if};
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
@@ -248,27 +249,49 @@ fn check_stream(
         Ok(true)
     } else if is_adopting && assigned.is_none() {
         adopt_stream(account, name, assets, cx)
+    } else if is_adopting {
+        set_aside_conflict(account, name, assets, cx)
     } else {
-        Ok(set_aside(account, name, is_adopting, assets, cx).is_pending())
+        Ok(set_aside(account, name, false, assets, cx).is_pending())
     }
 }
 
 /// Records that the stored streams are new to the meta group, so that they are not treated as
-/// orphans.
-pub(crate) fn begin_adoption(cx: &mut ClusterContext<'_>) {
+/// orphans. After an error the server must not open the meta group: with meta state and without
+/// this record, it would delete them.
+pub(crate) fn begin_adoption(cx: &ClusterContext<'_>) -> Result<(), String> {
     if all_stored_streams(cx).is_ok_and(|streams| streams.is_empty()) {
-        return;
+        return Ok(());
     }
-    let disk = cx.engine.disk();
+    let (disk, file) = (cx.engine.disk(), adoption_file(cx));
     let written = disk
         .create_dir_all(&cx.logs_dir())
-        .and_then(|()| disk.write_atomic(&adoption_file(cx), b"", Durability::Synced));
-    if let Err(error) = written {
-        cx.out.log(
-            Level::Error,
-            &format!("JetStream cannot offer its streams to the cluster: {error}"),
-        );
+        .and_then(|()| disk.write_atomic(&file, b"", Durability::Synced));
+    written.map_err(|error| {
+        format!("cannot offer the stored streams to the cluster: {}: {error}", file.display())
+    })
+}
+
+/// Sets aside a stream that the cluster cannot take over. Returns whether it must be checked again.
+fn set_aside_conflict(
+    account: &str,
+    name: &str,
+    assets: &mut Assets,
+    cx: &mut ClusterContext<'_>,
+) -> Result<bool, Unusable> {
+    let is_pending = set_aside(account, name, true, assets, cx).is_pending();
+    let files = cx.engine.files();
+    if !is_pending && files.exists(&files.stream_dir(account, name))? {
+        return Err(unmoved_conflict(account, name));
     }
+    Ok(is_pending)
+}
+
+/// The error that keeps an adoption from ending, after which the stream would be an orphan.
+fn unmoved_conflict(account: &str, name: &str) -> Unusable {
+    Unusable::Unreadable(format!(
+        "the conflicting stream '{account} > {name}' is not set aside yet"
+    ))
 }
 
 /// Removes or proposes a stream's consumers that have no assignment. Returns whether any was
@@ -285,14 +308,15 @@ fn check_consumers(
     let mut names = cx.engine.consumer_names_of(account, stream)?;
     names.retain(|name| found.consumers.get(name).is_none_or(|known| !known.group.has(cx.own)));
 
-    let stored = if is_adopting && !names.is_empty() {
+    let stored = if is_adopting {
         if_intact(cx.engine.stored_stream(account, stream))?.map(|it| it.created.to_timestamp())
     } else {
         None
     };
     if stored.is_some_and(|created| created != parent.created.to_timestamp()) {
         // They belong to another stream of this name, and are set aside with it.
-        return Ok(false);
+        let is_under_way = cx.changes.has_queued() || cx.changes.is_blocked(account, stream);
+        return if is_under_way { Ok(true) } else { Err(unmoved_conflict(account, stream)) };
     }
 
     let adopts = is_adopting && !parent.group.is_replicated();
@@ -354,7 +378,7 @@ fn adopt_stream(
     // One replica of a replicated stream cannot be adopted as the whole stream.
     let Some(stored) = stored.filter(|stored| stored.config.num_replicas <= 1 && !collides(stored))
     else {
-        return Ok(set_aside(account, name, true, assets, cx).is_pending());
+        return set_aside_conflict(account, name, assets, cx);
     };
 
     if cx.meta_members().contains(&cx.own) && cx.shards.view().leader.is_some() {
@@ -586,5 +610,55 @@ mod tests {
             let is_kept = files.iter().any(|it| it.to_string_lossy().ends_with("S/msgs/1.blk"));
             assert!(is_kept, "{denied}: {files:?}");
         }
+    }
+
+    /// Stopped servers without meta state, and one of them that has the ten messages of `S`.
+    fn before_adoption(replicas: usize) -> (TestCluster, usize) {
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+        cluster.fill(0..10);
+        let host = cluster.leading("S");
+        for server in 0..3 {
+            cluster.stop(server);
+            cluster.replay_journal(server);
+            remove(&cluster, server, LOGS);
+        }
+        (cluster, host)
+    }
+
+    /// The server went on without the record of its adoption, and took its streams for orphans.
+    #[test]
+    fn streams_are_adopted_whichever_call_of_the_first_start_fails() {
+        for call in 0..1_000 {
+            let (mut cluster, host) = before_adoption(1);
+            cluster.disk(host).plan_outage(call, false);
+            cluster.start(host);
+            let Some(path) = cluster.disk(host).end_outage() else {
+                assert!(call > 5);
+                return;
+            };
+            println!("call {call} for {path:?}");
+            cluster.seconds(1);
+            cluster.kill(host, false);
+
+            (0..3).for_each(|server| cluster.start(server));
+            assert_eq!(cluster.content("S"), numbers(0..10));
+        }
+        panic!("a start makes too many calls");
+    }
+
+    #[test]
+    fn a_conflict_that_cannot_be_moved_at_first_never_becomes_an_orphan() {
+        let conflicts = "/js/$SYS/.conflicts";
+        let (mut cluster, host) = before_adoption(3);
+        cluster.disk(host).deny(conflicts);
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.seconds(15);
+
+        cluster.stop(host);
+        cluster.disk(host).end_outage();
+        cluster.start(host);
+        cluster.seconds(15);
+        let files = cluster.disk(host).file_paths();
+        assert!(files.iter().any(|it| it.starts_with(conflicts)), "{files:?}");
     }
 }

@@ -230,10 +230,16 @@ impl ClusterState {
         if cx.settings.is_observer && membership::was_not_extended(cx) {
             self.observe_meta(false, cx);
         }
+    }
+
+    /// Begins the adoption of the stored streams if there is no meta state. Must succeed before
+    /// [`ClusterState::start_meta`] creates that.
+    pub(super) fn prepare_adoption(&mut self, cx: &ClusterContext<'_>) -> Result<(), String> {
         // In doubt, stored streams are offered to the cluster: as orphans they would be deleted.
         if cx.engine.files().exists(&cx.logs_dir().join(NAME)) != Ok(true) {
-            self.orphan_sweeper.start_as_new_member(cx);
+            self.orphan_sweeper.start_as_new_member(cx)?;
         }
+        Ok(())
     }
 
     pub(super) fn tick_membership(&mut self, cx: &mut ClusterContext<'_>) {
@@ -383,7 +389,11 @@ impl ClusterState {
         cx.out.log(Level::Warn, text);
         self.foreign_peers = foreign_cluster::ForeignPeers::default();
         self.stop_all(Files::Delete, cx);
-        orphans::begin_adoption(cx);
+        if let Err(reason) = orphans::begin_adoption(cx) {
+            // The next start finds no meta state, and tries again.
+            cx.out.log(Level::Error, &format!("JetStream being DISABLED, {reason}"));
+            return cx.shards.disable(reason);
+        }
         cx.shards.command_all(|shard, cx| {
             *cx.meta = Meta::new(GroupId::default());
             *cx.changes = ChangeQueue::default();

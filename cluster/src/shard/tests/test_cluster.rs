@@ -485,9 +485,14 @@ impl TestCluster {
             return self.kill(server, false);
         }
         let (shared, mut seeds) = (Shared::new(self.members[server].len()), Random::new(seed));
-        self.drive_all(server, |member, now, out| {
-            member.join_cluster(settings.clone(), shared.clone(), seeds.next(), now, out);
-        });
+        for shard in 0..self.members[server].len() {
+            let joined = self.drive(server, shard, |member, now, port| {
+                member.join_cluster(settings.clone(), shared.clone(), seeds.next(), now, port)
+            });
+            if joined.is_err() {
+                return self.kill(server, false);
+            }
+        }
         if profile.is_like_go {
             let is_ours =
                 |subject: &str| OWN_PROTOCOLS.iter().any(|prefix| subject.starts_with(prefix));
