@@ -137,9 +137,8 @@ fn kind_of(name: &str) -> &'static str {
         .unwrap()
 }
 
-/// Opens copies of all directories. The Go server leaves no trace of what a limit per subject
-/// displaced but its index file, so that only our own directories keep that without an index.
-fn check_directories(samples: &Path, ours: bool) -> usize {
+/// Opens copies of all directories, at last without their index files.
+fn check_directories(samples: &Path) -> usize {
     let mut checked = 0;
     for entry in fs::read_dir(samples).unwrap() {
         let entry = entry.unwrap();
@@ -161,7 +160,7 @@ fn check_directories(samples: &Path, ours: bool) -> usize {
                 store.stop(Timestamp::from_nanos(NOW)).unwrap();
             }
             drop(store);
-            if round == 1 && (ours || !name.starts_with("kv")) {
+            if round == 1 {
                 let _ = fs::remove_file(dir.join("msgs/index.db"));
             }
         }
@@ -173,7 +172,7 @@ fn check_directories(samples: &Path, ours: bool) -> usize {
 #[test]
 fn directories_of_the_go_server_open_with_their_content() {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/store");
-    assert_eq!(check_directories(&samples, false), 19);
+    assert_eq!(check_directories(&samples), 19);
 }
 
 fn write_directory(dir: &Path, kind: &str, stop: bool) {
@@ -238,7 +237,7 @@ fn directories_written_here_hold_what_they_should() {
         write_directory(&target.join(format!("{kind}-stopped")), kind, true);
         write_directory(&target.join(format!("{kind}-killed")), kind, false);
     }
-    assert_eq!(check_directories(&target, true), 2 * KINDS.len());
+    assert_eq!(check_directories(&target), 2 * KINDS.len());
 }
 
 /// The live messages, the consumers and the end of the stream in a tar that arrives in pieces.

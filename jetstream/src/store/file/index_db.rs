@@ -9,6 +9,7 @@
 //!                  | uvarint last | varint time - base | uvarint deleted
 //!                  | uvarint ttls (v2) | uvarint schedules (v3) | sequence set if deleted > 0 }
 //! uvarint number of the last block | 8 bytes checksum of its last record
+//! "tomb" if all dead records have tombstones; the Go server ignores it, and does not write it
 //! 8 bytes HighwayHash-64 of all before
 //! ```
 //! [`IndexFile`] is the decoded content; recovery checks it against the blocks.
@@ -29,6 +30,8 @@ use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 
 const MAGIC: u8 = 11;
 const VERSION: u8 = 4;
+/// See [`IndexFile::has_all_tombstones`].
+const ALL_TOMBSTONES: &[u8] = b"tomb";
 /// Nothing shorter is an index file.
 const MIN_LEN: usize = 32;
 /// No block has more live bytes: one that exceeds the block size holds a single message.
@@ -180,6 +183,8 @@ pub struct IndexFile {
     pub last_block: u32,
     /// The checksum of that block's last record, zeros when it had none.
     pub last_checksum: Checksum,
+    /// The blocks alone tell which of their messages are removed.
+    pub has_all_tombstones: bool,
 }
 
 impl IndexFile {
@@ -214,6 +219,9 @@ impl IndexFile {
 
         put_uvarint(&mut out, u64::from(self.last_block));
         out.extend_from_slice(&self.last_checksum);
+        if self.has_all_tombstones {
+            out.extend_from_slice(ALL_TOMBSTONES);
+        }
         out
     }
 
@@ -260,6 +268,7 @@ impl IndexFile {
         index.last_block = block_number(number(input)?)?;
         let checksum = input.first_chunk::<CHECKSUM_LEN>().ok_or(IndexError::NoChecksum)?;
         index.last_checksum = *checksum;
+        index.has_all_tombstones = input.get(CHECKSUM_LEN..) == Some(ALL_TOMBSTONES);
         Ok(index)
     }
 
@@ -469,7 +478,7 @@ impl FileStore {
         self.sync_now()?;
         self.pin_last_blocks()?;
 
-        let index = self.index_content();
+        let index = IndexFile { has_all_tombstones: !self.is_log, ..self.index_content() };
         // Even a write that fails may have put the file in place.
         self.index.add_tail(index.last_checksum);
         let content = index.encode();
@@ -593,6 +602,7 @@ mod tests {
             ],
             last_block: 9,
             last_checksum: [1, 2, 3, 4, 5, 6, 7, 8],
+            has_all_tombstones: false,
         }
     }
 

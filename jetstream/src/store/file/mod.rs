@@ -24,7 +24,8 @@
 //! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
 //! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space),
 //! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
-//! `summary`, `summaries` (what recovery reads instead of a block).
+//! `summary`, `summaries` (what recovery reads instead of a block), `takeover` (the index of a Go
+//! server).
 
 mod append;
 pub mod archive;
@@ -73,6 +74,7 @@ mod summary;
 mod surcharge;
 mod sync;
 mod sync_order;
+mod takeover;
 #[cfg(test)]
 mod tests;
 

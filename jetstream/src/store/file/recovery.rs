@@ -173,19 +173,30 @@ impl FileStore {
         let numbers = self.record_listing(&entries);
 
         let mut unused_summaries = Vec::new();
-        if let Err(prior) = self.recover_from_index(&numbers) {
-            // The repair of a lone block relies on no other, so its sync can wait until it is read.
-            let synced = synced_through.filter(|_| numbers.len() == 1 && !self.maintenance.trash);
-            if synced.is_none() {
-                self.sync_found(&numbers)?;
+        match self.recover_from_index(&numbers) {
+            Ok(index) => {
+                self.set_aside_unlisted(&numbers)?;
+                if self.may_lack_tombstones(&index) {
+                    self.complete_tombstones()?;
+                }
             }
-            unused_summaries =
-                self.recover_from_blocks(&entries, prior.as_deref(), parallel_for)?;
-            if synced.is_some_and(|last| last.get() != self.totals.last.seq) {
-                self.sync_found(&self.block_numbers()?)?;
+            Err(prior) => {
+                // The repair of a lone block relies on no other, so its sync can wait until it is
+                // read.
+                let synced =
+                    synced_through.filter(|_| numbers.len() == 1 && !self.maintenance.trash);
+                if synced.is_none() {
+                    self.sync_found(&numbers)?;
+                }
+                unused_summaries =
+                    self.recover_from_blocks(&entries, prior.as_deref(), parallel_for)?;
+                if synced.is_some_and(|last| last.get() != self.totals.last.seq) {
+                    self.sync_found(&self.block_numbers()?)?;
+                }
+                if let Some(prior) = prior.filter(|it| self.may_lack_tombstones(it)) {
+                    self.repeat_removals(&prior)?;
+                }
             }
-        } else {
-            self.set_aside_unlisted(&numbers)?;
         }
 
         if has_lost_all {
@@ -372,9 +383,12 @@ impl FileStore {
         Ok(numbers_of(&self.list_files(&self.paths.msgs)?, ".blk"))
     }
 
-    /// Recovers from the index file if all cheap checks agree with it. On failure, returns the
-    /// file's content if at least its checksum was valid. `numbers` are those of the block files.
-    fn recover_from_index(&mut self, numbers: &[u32]) -> Result<(), Option<Box<IndexFile>>> {
+    /// Recovers from the index file if all cheap checks agree with it. Returns its content, on
+    /// failure only if at least its checksum was valid. `numbers` are those of the block files.
+    fn recover_from_index(
+        &mut self,
+        numbers: &[u32],
+    ) -> Result<Box<IndexFile>, Option<Box<IndexFile>>> {
         let path = self.paths.index_db();
         let file = match self.disk.read(&path) {
             Ok(file) => file,
@@ -407,7 +421,7 @@ impl FileStore {
         }
 
         match self.adopt_index(&index, numbers) {
-            Ok(()) => Ok(()),
+            Ok(()) => Ok(index),
             Err(reason) => {
                 self.warn(reason);
                 self.blocks.clear();

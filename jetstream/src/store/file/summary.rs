@@ -199,5 +199,6 @@ fn index_of(block: &Block, subjects: IndexedSubjects) -> IndexFile {
         blocks: vec![listed],
         last_block: block.index,
         last_checksum: block.last_checksum,
+        has_all_tombstones: false,
     }
 }

@@ -19,6 +19,7 @@ mod restart;
 mod sources;
 mod space;
 mod summaries;
+mod takeover;
 mod timed;
 
 use std::path::PathBuf;

@@ -486,6 +486,27 @@ fn store_behaves_like_its_model() {
 }
 
 #[test]
+fn store_of_a_go_server_behaves_like_its_model() {
+    for seed in seeds(SEEDS / 2, &[]) {
+        let mut rig = rig_for(seed);
+        let mut random = TestRandom(seed);
+        let mut model = Model::default();
+        let mut history = History::new(&model, false);
+        for number in 1..=STEPS {
+            let context = format!("seed {seed} step {number}");
+            assert!(step(&mut rig, &mut model, &mut history, &mut random).is_ok(), "{context}");
+            if number.is_multiple_of(15) {
+                rig.lose_index();
+                check_live(&mut rig, &model, &context);
+            } else if number.is_multiple_of(5) {
+                rig.stop_like_go();
+                rig.open();
+            }
+        }
+    }
+}
+
+#[test]
 #[ignore = "long"]
 fn store_survives_a_crash_at_any_call() {
     crash_often(&seeds(SEEDS, &FOUND), false, false);

@@ -1,0 +1,71 @@
+//! Stores that come from a Go server, or go to one.
+
+use super::*;
+
+impl Rig {
+    /// Stops with an index file, but without tombstones for what limits have displaced.
+    pub(super) fn stop_like_go(&mut self) {
+        let store = self.store();
+        store.sync().unwrap();
+        store.pin_last_blocks().unwrap();
+        let mut file = store.index_content().encode();
+        if let Some(key) = &store.key {
+            file = key.seal(&file, &mut |bytes| bytes.fill(7));
+        }
+        file.extend(store.name_hash.sum(&file));
+        self.close_roughly();
+        self.write_file("index.db", &file);
+    }
+}
+
+/// A stopped bucket in which message 3 has replaced message 2.
+fn bucket_of_go(block_size: u64) -> Rig {
+    let mut rig = Rig::small(block_size, |config| config.max_msgs_per_subject = 1);
+    rig.put("foo", "payload");
+    rig.put_many("key", 2);
+    rig.stop_like_go();
+    rig
+}
+
+#[test]
+fn a_key_that_is_removed_after_a_takeover_stays_away_after_a_kill() {
+    for block_size in [0, 80] {
+        let mut rig = bucket_of_go(block_size);
+        rig.open();
+        rig.remove(3);
+        rig.reopen();
+        rig.put("bar", "payload");
+        rig.kill_after_sync();
+        assert_eq!(rig.sequences(), [1, 4]);
+    }
+}
+
+#[test]
+fn a_takeover_happens_once_and_repeats_no_tombstone() {
+    let mut rig = bucket_of_go(0);
+    rig.open();
+    rig.stop_like_go();
+    rig.open();
+    assert_eq!(rig.read_file("1.blk").len(), 3 * 40 + 30);
+
+    rig.reopen();
+    assert!(rig.loaded().is_empty());
+}
+
+#[test]
+fn an_outdated_index_removes_messages_only_from_blocks_that_continue_it() {
+    let index = bucket_of_go(0).read_file("index.db");
+    for (subject, expected) in [("key", vec![1, 3, 4]), ("new", vec![1, 2, 3, 4])] {
+        // The limit has been lifted, so it does not explain the removal.
+        let mut rig = Rig::new();
+        rig.put("foo", "payload");
+        rig.put_many(subject, 3);
+        rig.store().sync().unwrap();
+        rig.close_roughly();
+        rig.write_file("index.db", &index);
+
+        rig.open();
+        rig.lose_index();
+        assert_eq!(rig.sequences(), expected);
+    }
+}
