@@ -76,10 +76,11 @@ impl FileStore {
 
     /// Whether what a message displaces gets its tombstones at once. With limits on both bytes and
     /// subjects, a message that replaces a larger one makes room, so recovery could not tell what
-    /// `max_bytes` had removed.
+    /// `max_bytes` had removed. With limits on both messages and subjects, a Go server that takes
+    /// over after a kill would count replaced messages against `max_msgs`, and remove live ones.
     pub(super) fn records_displacements(&self) -> bool {
-        let Limits { bytes, per_subject, .. } = Limits::of(&self.config);
-        bytes > 0 && per_subject > 0
+        let Limits { messages, bytes, per_subject } = Limits::of(&self.config);
+        (messages > 0 || bytes > 0) && per_subject > 0
     }
 
     /// Writes tombstones for what the last message has displaced, without a sync between the two. A

@@ -350,7 +350,9 @@ impl Store for FileStore {
             self.enforce_per_subject_everywhere()?;
         }
         if self.records_displacements() && !self.lost.expects_repair {
-            // The next message would write these tombstones before their cause is durable.
+            // The next message would write these tombstones before their cause is durable. Blocks
+            // that go as a whole need none.
+            self.tidy()?;
             self.bury_displaced()?;
         }
 

@@ -238,9 +238,11 @@ fn check_recovered(rig: &mut Rig, history: &History, context: &str) -> Model {
         }
         let newer = found.iter().filter(|(n, _)| *n > number);
         let of_subject = newer.clone().filter(|(_, (s, _))| *s == message.0).count() as i64;
-        // A smaller value may have made room since, so the recovered bytes prove nothing.
+        // A smaller value may have made room since, and tombstones may have outlasted some of the
+        // newer messages, so the recovered totals prove nothing.
         let was_gone = |model: &Model| model.last <= last && !model.messages.contains_key(number);
-        let displaced = (config.max_bytes > 0 && history.states.iter().any(was_gone))
+        let may_have_room = config.max_bytes > 0 || rig.store().records_displacements();
+        let displaced = (may_have_room && history.states.iter().any(was_gone))
             || (config.max_msgs > 0 && newer.count() as i64 >= config.max_msgs)
             || (config.max_msgs_per_subject > 0 && of_subject >= config.max_msgs_per_subject);
         if !displaced {

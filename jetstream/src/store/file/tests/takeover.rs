@@ -69,3 +69,23 @@ fn an_outdated_index_removes_messages_only_from_blocks_that_continue_it() {
         assert_eq!(rig.sequences(), expected);
     }
 }
+
+/// After a kill, a Go server enforces the stream's limits before the limit per subject.
+#[test]
+fn a_killed_store_has_the_same_messages_in_any_order_of_its_limits() {
+    for limits in [(10, -1), (-1, 400), (10, 400)] {
+        for is_replica in [false, true] {
+            let mut rig = Rig::with(|config| {
+                (config.max_msgs, config.max_bytes) = limits;
+                config.max_msgs_per_subject = 1;
+            });
+            rig.store().set_replicated(is_replica);
+            rig.put("foo", "payload");
+            rig.put_many("hot", 10);
+
+            rig.config.max_msgs_per_subject = -1;
+            rig.kill_after_sync();
+            assert_eq!(rig.sequences(), [1, 11], "{limits:?}");
+        }
+    }
+}
