@@ -126,6 +126,9 @@ pub(super) struct Block {
     pub usage: BlockUse,
     /// The block's messages per subject, as they were last counted.
     pub counted: Option<Counted>,
+    /// The sorted hashes of all its subjects, and maybe of removed ones, once a search has had to
+    /// pass the block.
+    pub subject_hashes: Option<Box<[SubjectHash]>>,
 }
 
 /// How many messages of each subject a block had, so that the next consumer with a filter need not
@@ -175,6 +178,7 @@ impl Block {
             loaded: None,
             usage: BlockUse::default(),
             counted: None,
+            subject_hashes: None,
         }
     }
 
@@ -327,6 +331,7 @@ impl Block {
         self.highest_seq = self.highest_seq.max(record.seq);
         if record.kind == RecordKind::Message {
             self.is_without_ids = false;
+            self.subject_hashes = None;
             loaded.put_slot(record.seq, offset);
             self.marks.record(offset, record.seq);
             let slot = loaded.slot_from(record.seq);

@@ -6,6 +6,7 @@
 
 use super::FileStore;
 use super::append::HeldBefore;
+use super::block::Block;
 use super::record::DEPENDENT_TIME;
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
 use crate::config::DiscardPolicy;
@@ -190,17 +191,19 @@ impl FileStore {
     pub(super) fn enforce_per_subject_everywhere(&mut self) -> StoreResult<()> {
         let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
         let mut excess = 0;
+        let mut first_block = u32::MAX;
         let mut over: Vec<Box<[u8]>> = Vec::new();
         self.subjects.iter_ordered(|subject, info| {
             if info.total > max {
                 excess += info.total - max;
+                first_block = first_block.min(info.first_block);
                 over.push(subject.into());
             }
             true
         });
 
         if excess > MAX_REMOVED_SINGLY {
-            return self.remove_excess(max, excess);
+            return self.remove_excess(max, excess, first_block);
         }
         for subject in over {
             self.enforce_per_subject(&subject)?;
@@ -209,13 +212,19 @@ impl FileStore {
     }
 
     /// Removes the `excess` oldest messages of subjects that have more than `max`. One scan costs
-    /// less than a lookup for each.
-    fn remove_excess(&mut self, max: u64, excess: u64) -> StoreResult<()> {
+    /// less than a lookup for each. No block below `first_block` has such a subject.
+    fn remove_excess(&mut self, max: u64, excess: u64, first_block: u32) -> StoreResult<()> {
         let (mut messages, mut bytes) = (0, 0);
         let mut next = self.totals.first.seq;
         while messages < excess
             && let Some((seq, position)) = self.find_next(&SubjectFilter::All, next)?
         {
+            let block = &self.blocks[position];
+            if block.index < first_block || self.is_without_excess(block, max) {
+                next = block.last.seq + 1;
+                continue;
+            }
+
             next = seq + 1;
             self.load_block(position)?;
             let loaded = self.blocks.get(position).and_then(|block| block.loaded.as_ref());
@@ -229,5 +238,12 @@ impl FileStore {
         }
         self.report_many(messages, bytes);
         self.tidy()
+    }
+
+    /// Whether a block need not be loaded: no subject in its summary has more than `max` messages.
+    fn is_without_excess(&self, block: &Block, max: u64) -> bool {
+        let Some(summary) = self.summary_unless_loaded(block) else { return false };
+        let mut held = summary.subjects().filter_map(|(subject, _)| self.subjects.find(subject));
+        held.all(|info| info.total <= max)
     }
 }

@@ -7,7 +7,7 @@ use super::record::{RawRecord, RecordError};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::sketch::Wanted;
 use super::subject_index::SubjectHash;
-use super::{FileStore, SubjectInfo};
+use super::{COST_OF_INDEX_LOOKUP, FileStore, SubjectInfo};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::message::{MessageLayout, StoredMessage};
@@ -20,6 +20,8 @@ use crate::util::time::Timestamp;
 const MAX_REQUESTED: usize = 2048;
 /// Like [`MAX_REQUESTED`], when sketches can speed up the scan.
 const FEW_ASKED: usize = 32;
+/// The most [`Block::subject_hashes`] that a store keeps, of four bytes each.
+const MAX_SUBJECT_HASHES: usize = 8 << 20;
 
 /// A sequence with the position of its block.
 pub(super) type Found = (u64, usize);
@@ -391,7 +393,11 @@ impl FileStore {
             if index > info.last_block {
                 break;
             }
-            if !block.is_empty() && block.last.seq >= from {
+            let is_at_end = index == info.first_block || index == info.last_block;
+            if !block.is_empty()
+                && block.last.seq >= from
+                && (is_at_end || self.may_hold(position, subject)?)
+            {
                 self.load_for_index(position)?;
                 let found = first_in_block(&mut self.blocks[position], subject, from);
                 if let Some(seq) = found {
@@ -406,6 +412,38 @@ impl FileStore {
             position += 1;
         }
         Ok(None)
+    }
+
+    /// Whether a block is worth searching for a subject. The versions of a key lie far apart, and
+    /// every put passes the blocks between them, so each remembers its subjects.
+    fn may_hold(&mut self, position: usize, subject: &[u8]) -> StoreResult<bool> {
+        let wanted = SubjectHash::of(subject);
+        let block = &self.blocks[position];
+        if let Some(hashes) = &block.subject_hashes {
+            self.meter.spend(COST_OF_INDEX_LOOKUP)?;
+            return Ok(hashes.binary_search(&wanted).is_ok());
+        }
+        if block.is_loaded() {
+            return Ok(true);
+        }
+
+        self.meter.spend_slowly(block.raw_len / LOADED_DISCOUNT)?;
+        let mut hashes = Vec::new();
+        if let Some(summary) = self.summary_unless_loaded(block) {
+            hashes.extend(summary.subjects().map(|(name, _)| SubjectHash::of(name)));
+        } else {
+            self.load_for_index(position)?;
+            let Some(loaded) = &mut self.blocks[position].loaded else { return Ok(true) };
+            loaded.visit_subjects(|name, _| hashes.push(SubjectHash::of(name)));
+        }
+        hashes.sort_unstable();
+
+        let is_listed = hashes.binary_search(&wanted).is_ok();
+        let kept = self.blocks.iter().filter_map(|block| block.subject_hashes.as_deref());
+        if kept.map(<[SubjectHash]>::len).sum::<usize>() + hashes.len() <= MAX_SUBJECT_HASHES {
+            self.blocks[position].subject_hashes = Some(hashes.into_boxed_slice());
+        }
+        Ok(is_listed)
     }
 
     /// The last sequence of a subject.

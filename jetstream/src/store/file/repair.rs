@@ -279,6 +279,7 @@ impl FileStore {
         }
 
         block.counted = None;
+        block.subject_hashes = None;
         block.is_without_ids = false;
         self.reclaimer.mark_unread(block);
         if self.lost.sequences.is_empty() {

@@ -20,7 +20,7 @@ pub(super) trait Slots {
 }
 
 /// A subject's hash, the same in all blocks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SubjectHash(u32);
 
 impl SubjectHash {

@@ -119,11 +119,15 @@ impl FileStore {
     /// The summary of a block, if that spares loading it to count its subjects: none of its messages
     /// has been removed.
     pub(super) fn summary_for_counting(&self, block: &Block) -> Option<Summary> {
+        self.summary_unless_loaded(block).filter(|it| it.block().messages == block.messages)
+    }
+
+    /// The valid summary of a block that is not in memory.
+    pub(super) fn summary_unless_loaded(&self, block: &Block) -> Option<Summary> {
         if block.is_loaded() {
             return None;
         }
-        let summary = self.source().summary_of(block.index, block.key.as_ref())?;
-        (summary.block().messages == block.messages).then_some(summary)
+        self.source().summary_of(block.index, block.key.as_ref())
     }
 
     /// Notes the summary files in the message directory, and returns the numbers of its blocks.

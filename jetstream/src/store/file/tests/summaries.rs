@@ -447,3 +447,47 @@ fn a_tombstone_outlasts_damage_that_also_hits_a_message_of_its_block() {
     rig.lose_index();
     assert_eq!(rig.sequences(), expected);
 }
+
+/// Stores two values of `key.0` and `key.1`, with 200 blocks of other keys between them.
+fn bucket_with_distant_versions(history: i64) -> Rig {
+    let mut rig = Rig::small(16_000, |config| config.max_msgs_per_subject = history);
+    for key in (0..800).chain(0..2) {
+        rig.put(&format!("key.{key}"), &"x".repeat(3_900));
+    }
+    rig
+}
+
+#[test]
+fn a_start_reads_only_the_blocks_with_replaced_values() {
+    // Few are looked up one by one, and many in a scan.
+    for hundreds in [1, 11] {
+        let mut rig = bucket_with_distant_versions(1);
+        for round in 0..hundreds {
+            rig.put_many("key.1", 100);
+            rig.put(&format!("other.{round}"), "keeps the block");
+        }
+        rig.sum_up();
+        let state = rig.state();
+
+        let read = rig.bytes_read_by(Rig::kill_after_sync);
+        assert!(read < state.bytes / 10, "{read} of {} bytes", state.bytes);
+        assert_eq!(rig.state(), state);
+    }
+}
+
+#[test]
+fn puts_do_not_read_the_blocks_between_the_versions_of_their_keys() {
+    for has_summaries in [true, false] {
+        let mut rig = bucket_with_distant_versions(2);
+        if has_summaries {
+            rig.sum_up();
+        }
+        let [first, second] = ["key.0", "key.1"].map(|key| {
+            rig.unload();
+            rig.bytes_read_by(|rig| rig.put_many(key, 2))
+        });
+        assert!(first < 100_000 || !has_summaries, "{first} bytes");
+        assert!(second < 40_000, "{second} bytes");
+        assert_eq!(rig.shape(), (802, 3, 806));
+    }
+}
