@@ -1,6 +1,7 @@
 //! Rebuilds a block's accounting from its bytes.
 
 use super::block::{Block, MAX_SPAN, Mark};
+use super::point_read::Marks;
 use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, Record, RecordError, RecordKind};
 use super::scan::{ScanItem, scan_verified};
 use crate::headers;
@@ -62,7 +63,11 @@ impl Findings {
 #[derive(Debug)]
 pub(super) struct BlockScan<'a> {
     data: &'a [u8],
+    /// Where `data` begins in the block.
+    data_start: usize,
     pub block: Block,
+    /// For a summary. The block does not get them, because recovery may yet rewrite its file.
+    pub marks: Marks,
     /// The subjects of the block's messages.
     pub subjects: Vec<&'a [u8]>,
     pub records: u64,
@@ -85,6 +90,8 @@ impl<'a> BlockScan<'a> {
     pub(super) fn new(data: &'a [u8], index: u32, hash: NamedHash, before: Mark) -> BlockScan<'a> {
         BlockScan {
             data,
+            data_start: 0,
+            marks: Marks::default(),
             block: Block { is_without_ids: true, ..Block::new(index, hash, None, before) },
             subjects: Vec::new(),
             records: 0,
@@ -100,6 +107,7 @@ impl<'a> BlockScan<'a> {
 
     /// Takes the next piece of the block, which cuts no record. Offsets then refer to this piece.
     pub(super) fn take_all(&mut self, piece: &'a [u8], findings: &mut Findings) {
+        self.data_start += self.data.len();
         self.data = piece;
         let hash = self.block.hash.clone();
         scan_verified(piece, &hash, &mut |item| self.take(item, findings));
@@ -191,6 +199,7 @@ impl<'a> BlockScan<'a> {
         if is_message {
             block.messages += 1;
             block.bytes += record.len as u64;
+            self.marks.record((self.data_start + at) as u32, seq);
             self.parts(at, record);
         }
     }

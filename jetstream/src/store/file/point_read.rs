@@ -13,6 +13,7 @@ use super::block::Block;
 use super::readahead::{WINDOW, Window};
 use super::record::{RawRecord, RecordKind};
 use crate::disk::{OpenMode, read_full_at};
+use crate::util::varint::{put_uvarint, take_uvarint};
 
 /// Bytes between two marks, at least.
 const SPACING: u32 = 16 << 10;
@@ -55,6 +56,29 @@ impl Marks {
     pub(super) fn clear(&mut self) {
         self.places.clear();
         self.reads = 0;
+    }
+
+    /// Appends the marks in the form that they have in a summary.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        put_uvarint(out, self.places.len() as u64);
+        let (mut last_offset, mut last_seq) = (0_u32, 0_u64);
+        for &(offset, seq) in &self.places {
+            put_uvarint(out, u64::from(offset - last_offset));
+            put_uvarint(out, seq - last_seq);
+            (last_offset, last_seq) = (offset, seq);
+        }
+    }
+
+    /// Takes encoded marks off `input`. Returns `None` unless they lie within `raw_len` bytes.
+    pub(super) fn decode(input: &mut &[u8], raw_len: u64) -> Option<Marks> {
+        let mut marks = Marks::default();
+        let (mut offset, mut seq) = (0_u64, 0_u64);
+        for _ in 0..take_uvarint(input)? {
+            offset = offset.checked_add(take_uvarint(input)?).filter(|it| *it < raw_len)?;
+            seq = seq.checked_add(take_uvarint(input)?)?;
+            marks.record_read(u32::try_from(offset).ok()?, seq);
+        }
+        Some(marks)
     }
 
     /// The offsets between which the record of a sequence begins; the second is open at the end.

@@ -640,6 +640,7 @@ impl FileStore {
             // A server may have more streams than it may have open files.
             block.file = None;
         }
+        self.cache.forget_windows();
 
         self.expiry.disarm();
         self.arm_after_open(now);

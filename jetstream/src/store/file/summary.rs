@@ -5,6 +5,7 @@
 //! uvarint length of the file | uvarint length of its records | uvarint lowest sequence
 //! uvarint highest sequence, tombstones included | varint its time
 //! uvarint tombstones { varint sequence - previous | varint time - previous }
+//! uvarint marks { uvarint offset - previous | uvarint sequence - previous }
 //! the content of an index file for this block alone
 //! 8 bytes HighwayHash-64 of all before, which is sealed if the block has a key
 //! ```
@@ -20,12 +21,13 @@ use super::block_scan::{BlockScan, Findings, Tombstone};
 use super::encryption::AssetKey;
 use super::files::MAX_BLOCK_CONTENT;
 use super::index_db::{IndexFile, IndexedBlock, IndexedSubject, IndexedSubjects};
+use super::point_read::Marks;
 use super::record::{CHECKSUM_LEN, MAX_SEQUENCE, NamedHash};
 use crate::disk::{Disk, OpenMode, read_full_at};
 use crate::store::RandomSource;
 use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const COMPRESSED: u8 = 1;
 const WITHOUT_IDS: u8 = 2;
 
@@ -35,6 +37,7 @@ pub(super) struct Summary {
     block: Block,
     findings: Findings,
     subjects: IndexedSubjects,
+    marks: Marks,
 }
 
 impl Summary {
@@ -54,7 +57,9 @@ impl Summary {
         for (subject, total) in counts {
             subjects.push(IndexedSubject { subject, total, first_block: 0, last_block: 0 });
         }
-        Summary { file_len, block: scan.block, findings, subjects }
+        // A compressed file can only be read as a whole.
+        let marks = if scan.block.sealed { Marks::default() } else { scan.marks };
+        Summary { file_len, block: scan.block, findings, subjects, marks }
     }
 
     /// The block as it is before any tombstone or limit is applied.
@@ -70,6 +75,11 @@ impl Summary {
     /// The block, and what its records mean for the whole stream.
     pub(super) fn into_parts(self) -> (Block, Findings) {
         (self.block, self.findings)
+    }
+
+    /// Where some records begin in the block's file.
+    pub(super) fn into_marks(self) -> Marks {
+        self.marks
     }
 
     /// Whether the block file at `path` has the length and the last checksum that were summed up.
@@ -88,7 +98,7 @@ impl Summary {
 
     /// The content of the summary's file.
     pub(super) fn seal(self, random: &mut dyn RandomSource) -> Vec<u8> {
-        let Summary { file_len, block, findings, subjects } = self;
+        let Summary { file_len, block, findings, subjects, marks } = self;
         let compressed = if block.sealed { COMPRESSED } else { 0 };
         let without_ids = if block.is_without_ids { WITHOUT_IDS } else { 0 };
         let mut out = vec![VERSION, compressed | without_ids];
@@ -104,6 +114,7 @@ impl Summary {
             put_varint(&mut out, timestamp.wrapping_sub(previous.timestamp));
             previous = Mark { seq, timestamp };
         }
+        marks.encode(&mut out);
         out.extend(index_of(&block, subjects).encode());
 
         if let Some(key) = &block.key {
@@ -152,6 +163,7 @@ impl Summary {
             tombstone.timestamp = tombstone.timestamp.wrapping_add(take_varint(input)?);
             findings.tombstones.push(tombstone);
         }
+        let marks = Marks::decode(input, block.raw_len)?;
 
         let mut index = IndexFile::decode_within(input, 1).ok()?;
         index.check().ok()?;
@@ -171,7 +183,13 @@ impl Summary {
             && !block.deleted.contains(block.first.seq)
             && findings.tombstones.iter().all(|it| it.seq <= block.highest_seq)
             && index.subjects.iter().all(|it| it.total > 0);
-        is_possible.then_some(Summary { file_len, block, findings, subjects: index.subjects })
+        is_possible.then_some(Summary {
+            file_len,
+            block,
+            findings,
+            subjects: index.subjects,
+            marks,
+        })
     }
 }
 

@@ -491,3 +491,22 @@ fn puts_do_not_read_the_blocks_between_the_versions_of_their_keys() {
         assert_eq!(rig.shape(), (802, 3, 806));
     }
 }
+
+#[test]
+fn a_start_reads_no_whole_block_for_a_removed_message() {
+    // Eight blocks of 260 messages, and a last one.
+    let mut rig = Rig::small(1 << 20, |_| {});
+    for number in 0..2_081 {
+        rig.put(["foo", "bar"][number % 2], &"x".repeat(3_999));
+    }
+    for block in 0..8 {
+        assert!(rig.remove(block * 260 + 2 + block * 35));
+    }
+    rig.sum_up();
+    let state = rig.state();
+
+    let read = rig.bytes_read_by(Rig::kill_after_sync);
+    assert!(read < state.bytes / 20, "{read} of {} bytes", state.bytes);
+    assert_eq!(rig.state(), state);
+    assert_eq!(rig.assert_same_without_summaries("scattered removals"), 8);
+}
