@@ -152,6 +152,9 @@ impl FileStore {
         if self.index.is_stale() && self.maintenance.index_deadline.is_some_and(|due| due <= now) {
             // Before the index file is written, because a rewrite removes that.
             self.look_for_garbage();
+            if self.has_ample_room() {
+                self.maintenance.summaries.retry();
+            }
         }
         self.reclaim(now)?;
 

@@ -48,6 +48,8 @@ pub(super) struct Summaries {
     /// Blocks that were found without a summary, or have changed.
     backlog: BTreeSet<u32>,
     backlog_paused_until: Option<i64>,
+    /// Blocks whose summaries could not be written.
+    postponed: BTreeSet<u32>,
 }
 
 impl Summaries {
@@ -76,6 +78,12 @@ impl Summaries {
         self.on_disk.remove(&index);
         self.closed.remove(&index);
         self.backlog.remove(&index);
+        self.postponed.remove(&index);
+    }
+
+    /// Plans the summaries again that an error or a lack of room has prevented.
+    pub(super) fn retry(&mut self) {
+        self.backlog.append(&mut self.postponed);
     }
 
     /// Forgets all blocks, whose files the caller removes.
@@ -268,14 +276,16 @@ impl FileStore {
             let index = self.blocks[position].index;
             let summaries = &mut self.maintenance.summaries;
             summaries.closed.remove(&index);
+            summaries.postponed.remove(&index);
             if summaries.backlog.remove(&index) {
                 summaries.backlog_paused_until = Some(self.now.saturating_add(BACKLOG_PAUSE_NANOS));
             }
 
             // The last free bytes are for messages.
-            if self.has_ample_room()
-                && let Err(error) = self.write_summary(position)
-            {
+            if !self.has_ample_room() {
+                self.maintenance.summaries.postponed.insert(index);
+            } else if let Err(error) = self.write_summary(position) {
+                self.maintenance.summaries.postponed.insert(index);
                 self.warn(format!("Could not write the summary of block {index}: {error}"));
             }
         }

@@ -510,3 +510,25 @@ fn a_start_reads_no_whole_block_for_a_removed_message() {
     assert_eq!(rig.state(), state);
     assert_eq!(rig.assert_same_without_summaries("scattered removals"), 8);
 }
+
+#[test]
+fn a_summary_that_could_not_be_written_is_tried_again() {
+    for lacks_room in [true, false] {
+        let mut rig = filled();
+        rig.put_many("foo", 4);
+        rig.store().sync().unwrap();
+        if lacks_room {
+            rig.disk.set_reports_room(true);
+            rig.disk.set_capacity(Some(1 << 20));
+        } else {
+            rig.disk.set_descriptors(Some(0));
+        }
+        rig.tick_after(0.2);
+        rig.disk.set_capacity(None);
+        rig.disk.set_descriptors(None);
+        assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 9);
+
+        rig.maintenance();
+        assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 10);
+    }
+}
