@@ -280,6 +280,10 @@ impl Snapshot {
             cx.out.send(&self.account, from, Outgoing { reply: reply.as_bytes(), ..message });
         }
 
+        if error.is_some() || is_last {
+            // If the archive has met damage, the store's maintenance has become due.
+            cx.schedule.arm(Asset::Stream(self.stream), Some(cx.now));
+        }
         if let Some(error) = error {
             return self.end(End::Failed(&error.to_string()), cx);
         }

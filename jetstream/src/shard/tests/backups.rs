@@ -480,3 +480,27 @@ fn the_blocks_of_a_sparse_backup_count_for_as_long_as_they_exist() {
     bench.api("STREAM.PURGE.S", "");
     assert_eq!(used(&mut bench), 0);
 }
+
+/// The store did not learn of the damage, so every backup failed until a client read that block.
+#[test]
+fn damage_that_a_backup_meets_counts_as_lost_and_the_next_backup_works() {
+    for is_tar in [false, true] {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench =
+            if is_tar { Bench::with_archives(disk.clone()) } else { Bench::on(disk.clone()) };
+        bench.create("S", "");
+        for _ in 0..3 {
+            bench.request("S", "ten bytes.");
+        }
+        bench.after(1);
+        assert!(disk.flip_bit(std::path::Path::new("/js/$G/streams/S/msgs/1.blk"), 66, 0));
+
+        bench.start_snapshot("S", "");
+        bench.after(1);
+        assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 2);
+
+        let (_, archive) = bench.snapshot("S", "");
+        let restored = Bench::new().restore("S", r#"{"config":{"name":"S"}}"#, &archive);
+        assert_eq!(restored["state"]["messages"], 2, "{restored}");
+    }
+}

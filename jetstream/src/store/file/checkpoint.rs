@@ -15,6 +15,7 @@ use super::encryption::AssetKey;
 use super::files::read_block;
 use super::lookup::message_of;
 use super::record::{NamedHash, RawRecord, RecordKind};
+use super::repair::SuspectBlocks;
 use super::scan::{ScanItem, scan_verified};
 use crate::backup::{Frozen, FrozenMessages};
 use crate::disk::SharedDisk;
@@ -31,6 +32,7 @@ struct FrozenBlock {
     first: u64,
     last: u64,
     deleted: SequenceSet,
+    live_messages: u64,
 }
 
 struct FrozenBlocks {
@@ -40,6 +42,7 @@ struct FrozenBlocks {
     are_kept: bool,
     /// The messages of the block that is being read.
     messages: VecDeque<StoredMessage>,
+    suspects: SuspectBlocks,
 }
 
 impl FrozenMessages for FrozenBlocks {
@@ -49,11 +52,19 @@ impl FrozenMessages for FrozenBlocks {
                 return Ok(Some(message));
             }
             let Some(block) = self.blocks.pop_front() else { return Ok(None) };
-            match read_block(self.disk.as_ref(), &block.path, block.key.as_ref(), &block.hash) {
-                Ok(content) => self.messages = block.messages(&content.data, self.are_kept)?,
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.are_kept => {}
+            let read = read_block(self.disk.as_ref(), &block.path, block.key.as_ref(), &block.hash);
+            let found = match read {
+                Ok(content) => block.messages(&content.data, self.are_kept),
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.are_kept => {
+                    Ok(VecDeque::new())
+                }
                 Err(error) => return Err(super::disk_error("read", &block.path, &error)),
+            };
+            let is_whole = found.as_ref().is_ok_and(|it| it.len() as u64 == block.live_messages);
+            if !is_whole {
+                self.suspects.report(block.index);
             }
+            self.messages = found?;
         }
     }
 }
@@ -124,6 +135,8 @@ impl FileStore {
         self.check_open()?;
         self.settle_purge()?;
         self.flush_last()?;
+        // A failed backup may be repeated before the maintenance has run.
+        self.scrub_suspect();
 
         let are_kept = self.link_blocks(place).is_ok();
         if !are_kept {
@@ -140,11 +153,13 @@ impl FileStore {
             first: block.first.seq,
             last: block.last.seq,
             deleted: block.deleted.clone(),
+            live_messages: block.messages,
         });
 
         let disk = self.disk.clone();
         let messages = VecDeque::new();
-        let frozen = FrozenBlocks { disk, blocks: blocks.collect(), are_kept, messages };
+        let suspects = self.maintenance.suspects.clone();
+        let frozen = FrozenBlocks { disk, blocks: blocks.collect(), are_kept, messages, suspects };
         let sources = self.sources.export();
         Ok(Frozen { state: self.state_without_lists(), sources, messages: Box::new(frozen) })
     }

@@ -9,6 +9,7 @@ use super::block::{Block, Loaded};
 use super::compression;
 use super::encryption::AssetKey;
 use super::files::{disk_error, replace_block};
+use super::repair::SuspectBlocks;
 use super::summaries::Summaries;
 use crate::disk::{OpenMode, read_full_at, remove_dir_if_exists, remove_file_if_exists};
 use crate::store::StoreEffect;
@@ -55,6 +56,7 @@ pub(super) struct Maintenance {
     pub next_block_index: u32,
     pub next_key: Option<NextKey>,
     pub summaries: Summaries,
+    pub suspects: SuspectBlocks,
     index_deadline: Option<i64>,
 }
 
@@ -102,7 +104,10 @@ impl FileStore {
         if self.closed || self.failed.is_some() {
             return None;
         }
-        if self.maintenance.has_work() || self.wanted_key().is_some() {
+        if self.maintenance.has_work()
+            || self.wanted_key().is_some()
+            || !self.maintenance.suspects.is_empty()
+        {
             return Some(self.now);
         }
         let index = if self.index.is_stale() {
@@ -127,6 +132,7 @@ impl FileStore {
     fn maintain_files(&mut self, now: Timestamp) -> StoreResult<()> {
         let now = now.nanos();
         self.cache.expire(&mut self.blocks, now);
+        self.scrub_suspect();
         if self.failed.is_some() {
             return Ok(());
         }

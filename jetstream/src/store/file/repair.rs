@@ -6,6 +6,9 @@
 //! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::block::{Loaded, MAX_SPAN, Mark};
 use super::purge::each_record;
@@ -20,6 +23,25 @@ use crate::store::seqset::SequenceSet;
 use crate::store::{NewMessage, Restored, Scrubbed, StoreEffect};
 use crate::types::{MessageTtl, StreamSequence};
 use crate::util::time::Timestamp;
+
+/// The blocks in which a reader has met damage that it cannot account for, such as a backup on
+/// another thread. The store's maintenance scrubs them. Clones share the set.
+#[derive(Debug, Default, Clone)]
+pub(super) struct SuspectBlocks(Arc<Mutex<BTreeSet<u32>>>);
+
+impl SuspectBlocks {
+    pub(super) fn report(&self, index: u32) {
+        self.0.lock().insert(index);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
+    fn pop(&self) -> Option<u32> {
+        self.0.lock().pop_first()
+    }
+}
 
 impl FileStore {
     /// Sets whether lost messages are expected to be repaired from a peer.
@@ -288,6 +310,17 @@ impl FileStore {
         self.index.mark_stale();
         if let Some(missing) = block.index_loaded() {
             self.declare_lost(position, missing);
+        }
+    }
+
+    /// Scrubs one of the [`SuspectBlocks`], which turns its damaged messages into lost ones.
+    pub(super) fn scrub_suspect(&mut self) {
+        let Some(index) = self.maintenance.suspects.pop() else { return };
+        if let Some(position) = self.position_of_block(index)
+            && !self.blocks[position].is_empty()
+            && let Err(error) = self.scrub_block(self.blocks[position].first.seq)
+        {
+            self.warn(format!("Could not check message block {index}.blk: {error}"));
         }
     }
 

@@ -19,6 +19,7 @@ use super::encryption::AssetKey;
 use super::files::read_block;
 use super::meta::sum_text;
 use super::record::{NamedHash, RecordKind, erase_in_place, trailing_checksum};
+use super::repair::SuspectBlocks;
 use super::scan::{ScanItem, scan_verified};
 use crate::disk::SharedDisk;
 use crate::store::error::{StoreError, StoreResult};
@@ -56,10 +57,12 @@ struct Removed {
 
 impl Removed {
     /// Returns a block's content with those messages erased. Compaction may drop their tombstones
-    /// before the archive reaches the blocks that have them.
-    fn erase(&self, content: &[u8], hash: &NamedHash) -> Vec<u8> {
+    /// before the archive reaches the blocks that have them. Also returns whether it is damaged.
+    fn erase(&self, content: &[u8], hash: &NamedHash) -> (Vec<u8>, bool) {
         let mut erased = content.to_vec();
+        let mut is_damaged = false;
         scan_verified(content, hash, &mut |item| {
+            is_damaged |= matches!(item, ScanItem::Damage(_));
             if let ScanItem::Record(at, record) = item
                 && record.kind == RecordKind::Message
                 && (record.seq < self.below || self.deleted.contains(record.seq))
@@ -68,7 +71,7 @@ impl Removed {
                 erase_in_place(bytes, record.len, record.seq, hash, &mut |rest| rest.fill(0));
             }
         });
-        erased
+        (erased, is_damaged)
     }
 }
 
@@ -85,6 +88,7 @@ struct Archive {
     last_checksum: [u8; 8],
     incomplete: bool,
     finished: bool,
+    suspects: SuspectBlocks,
     _running: RunningGuard,
 }
 
@@ -110,6 +114,10 @@ impl Archive {
             Some(Part::Block { index, path, key, hash, removed }) => {
                 match read_block(self.disk.as_ref(), &path, key.as_ref(), &hash) {
                     Ok(content) => {
+                        let (erased, is_damaged) = removed.erase(&content.data, &hash);
+                        if is_damaged || content.damage.is_some() {
+                            self.suspects.report(index);
+                        }
                         if let Some(damage) = content.damage {
                             let text =
                                 format!("Could not decompress message block [{index}]: {damage}");
@@ -117,12 +125,10 @@ impl Archive {
                             return;
                         }
                         self.last_checksum = trailing_checksum(&content.data).unwrap_or_default();
-                        self.add(
-                            &format!("msgs/{index}.blk"),
-                            &removed.erase(&content.data, &hash),
-                        );
+                        self.add(&format!("msgs/{index}.blk"), &erased);
                     }
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                        self.suspects.report(index);
                         self.incomplete = true;
                     }
                     Err(error) => {
@@ -213,6 +219,7 @@ impl FileStore {
             last_checksum: [0; 8],
             incomplete: false,
             finished: false,
+            suspects: self.maintenance.suspects.clone(),
             _running: guard,
         };
         Ok(Snapshot { state: self.detailed_state(), archive: Box::new(archive) })

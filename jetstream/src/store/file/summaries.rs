@@ -315,6 +315,7 @@ impl FileStore {
                 let path = self.paths.block(block.index);
                 let content = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash)?;
                 if content.damage.is_some() {
+                    self.maintenance.suspects.report(block.index);
                     return Ok(None);
                 }
                 (vec![content.data], content.compressed)
@@ -327,6 +328,10 @@ impl FileStore {
             scan.take_all(piece, &mut findings);
         }
         scan.finish(&mut findings);
+        if scan.damaged_bytes > 0 {
+            self.maintenance.suspects.report(block.index);
+        }
+
         let last_checksum = pieces.last().and_then(|piece| trailing_checksum(piece));
         let Some(last_checksum) = last_checksum.filter(|_| scan.is_ordinary()) else {
             return Ok(None);

@@ -532,3 +532,13 @@ fn a_summary_that_could_not_be_written_is_tried_again() {
         assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 10);
     }
 }
+
+#[test]
+fn damage_that_is_met_in_summing_up_a_block_is_a_loss() {
+    let mut rig = filled();
+    rig.put_many("foo", 4);
+    rig.unload();
+    assert!(rig.disk.flip_bit(&rig.file("10.blk"), 85, 0));
+    rig.sum_up();
+    assert_eq!(rig.lost(), [47]);
+}
