@@ -48,6 +48,8 @@ pub(super) struct Summaries {
     /// Blocks that were found without a summary, or have changed.
     backlog: BTreeSet<u32>,
     backlog_paused_until: Option<i64>,
+    /// Blocks whose summaries could not be written.
+    postponed: BTreeSet<u32>,
 }
 
 impl Summaries {
@@ -76,6 +78,12 @@ impl Summaries {
         self.on_disk.remove(&index);
         self.closed.remove(&index);
         self.backlog.remove(&index);
+        self.postponed.remove(&index);
+    }
+
+    /// Plans the summaries again that an error or a lack of room has prevented.
+    pub(super) fn retry(&mut self) {
+        self.backlog.append(&mut self.postponed);
     }
 
     /// Forgets all blocks, whose files the caller removes.
@@ -119,11 +127,15 @@ impl FileStore {
     /// The summary of a block, if that spares loading it to count its subjects: none of its messages
     /// has been removed.
     pub(super) fn summary_for_counting(&self, block: &Block) -> Option<Summary> {
+        self.summary_unless_loaded(block).filter(|it| it.block().messages == block.messages)
+    }
+
+    /// The valid summary of a block that is not in memory.
+    pub(super) fn summary_unless_loaded(&self, block: &Block) -> Option<Summary> {
         if block.is_loaded() {
             return None;
         }
-        let summary = self.source().summary_of(block.index, block.key.as_ref())?;
-        (summary.block().messages == block.messages).then_some(summary)
+        self.source().summary_of(block.index, block.key.as_ref())
     }
 
     /// Notes the summary files in the message directory, and returns the numbers of its blocks.
@@ -264,14 +276,16 @@ impl FileStore {
             let index = self.blocks[position].index;
             let summaries = &mut self.maintenance.summaries;
             summaries.closed.remove(&index);
+            summaries.postponed.remove(&index);
             if summaries.backlog.remove(&index) {
                 summaries.backlog_paused_until = Some(self.now.saturating_add(BACKLOG_PAUSE_NANOS));
             }
 
             // The last free bytes are for messages.
-            if self.has_ample_room()
-                && let Err(error) = self.write_summary(position)
-            {
+            if !self.has_ample_room() {
+                self.maintenance.summaries.postponed.insert(index);
+            } else if let Err(error) = self.write_summary(position) {
+                self.maintenance.summaries.postponed.insert(index);
                 self.warn(format!("Could not write the summary of block {index}: {error}"));
             }
         }
@@ -301,6 +315,7 @@ impl FileStore {
                 let path = self.paths.block(block.index);
                 let content = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash)?;
                 if content.damage.is_some() {
+                    self.maintenance.suspects.report(block.index);
                     return Ok(None);
                 }
                 (vec![content.data], content.compressed)
@@ -313,6 +328,10 @@ impl FileStore {
             scan.take_all(piece, &mut findings);
         }
         scan.finish(&mut findings);
+        if scan.damaged_bytes > 0 {
+            self.maintenance.suspects.report(block.index);
+        }
+
         let last_checksum = pieces.last().and_then(|piece| trailing_checksum(piece));
         let Some(last_checksum) = last_checksum.filter(|_| scan.is_ordinary()) else {
             return Ok(None);

@@ -447,3 +447,98 @@ fn a_tombstone_outlasts_damage_that_also_hits_a_message_of_its_block() {
     rig.lose_index();
     assert_eq!(rig.sequences(), expected);
 }
+
+/// Stores two values of `key.0` and `key.1`, with 200 blocks of other keys between them.
+fn bucket_with_distant_versions(history: i64) -> Rig {
+    let mut rig = Rig::small(16_000, |config| config.max_msgs_per_subject = history);
+    for key in (0..800).chain(0..2) {
+        rig.put(&format!("key.{key}"), &"x".repeat(3_900));
+    }
+    rig
+}
+
+#[test]
+fn a_start_reads_only_the_blocks_with_replaced_values() {
+    // Few are looked up one by one, and many in a scan.
+    for hundreds in [1, 11] {
+        let mut rig = bucket_with_distant_versions(1);
+        for round in 0..hundreds {
+            rig.put_many("key.1", 100);
+            rig.put(&format!("other.{round}"), "keeps the block");
+        }
+        rig.sum_up();
+        let state = rig.state();
+
+        let read = rig.bytes_read_by(Rig::kill_after_sync);
+        assert!(read < state.bytes / 10, "{read} of {} bytes", state.bytes);
+        assert_eq!(rig.state(), state);
+    }
+}
+
+#[test]
+fn puts_do_not_read_the_blocks_between_the_versions_of_their_keys() {
+    for has_summaries in [true, false] {
+        let mut rig = bucket_with_distant_versions(2);
+        if has_summaries {
+            rig.sum_up();
+        }
+        let [first, second] = ["key.0", "key.1"].map(|key| {
+            rig.unload();
+            rig.bytes_read_by(|rig| rig.put_many(key, 2))
+        });
+        assert!(first < 100_000 || !has_summaries, "{first} bytes");
+        assert!(second < 40_000, "{second} bytes");
+        assert_eq!(rig.shape(), (802, 3, 806));
+    }
+}
+
+#[test]
+fn a_start_reads_no_whole_block_for_a_removed_message() {
+    // Eight blocks of 260 messages, and a last one.
+    let mut rig = Rig::small(1 << 20, |_| {});
+    for number in 0..2_081 {
+        rig.put(["foo", "bar"][number % 2], &"x".repeat(3_999));
+    }
+    for block in 0..8 {
+        assert!(rig.remove(block * 260 + 2 + block * 35));
+    }
+    rig.sum_up();
+    let state = rig.state();
+
+    let read = rig.bytes_read_by(Rig::kill_after_sync);
+    assert!(read < state.bytes / 20, "{read} of {} bytes", state.bytes);
+    assert_eq!(rig.state(), state);
+    assert_eq!(rig.assert_same_without_summaries("scattered removals"), 8);
+}
+
+#[test]
+fn a_summary_that_could_not_be_written_is_tried_again() {
+    for lacks_room in [true, false] {
+        let mut rig = filled();
+        rig.put_many("foo", 4);
+        rig.store().sync().unwrap();
+        if lacks_room {
+            rig.disk.set_reports_room(true);
+            rig.disk.set_capacity(Some(1 << 20));
+        } else {
+            rig.disk.set_descriptors(Some(0));
+        }
+        rig.tick_after(0.2);
+        rig.disk.set_capacity(None);
+        rig.disk.set_descriptors(None);
+        assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 9);
+
+        rig.maintenance();
+        assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 10);
+    }
+}
+
+#[test]
+fn damage_that_is_met_in_summing_up_a_block_is_a_loss() {
+    let mut rig = filled();
+    rig.put_many("foo", 4);
+    rig.unload();
+    assert!(rig.disk.flip_bit(&rig.file("10.blk"), 85, 0));
+    rig.sum_up();
+    assert_eq!(rig.lost(), [47]);
+}
