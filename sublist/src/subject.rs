@@ -1,8 +1,10 @@
 //! Subjects: tokens, validity, wildcards and the relations between two subjects.
 //!
 //! A subject is bytes, not text: nothing on the wire makes it UTF-8. Tokens are separated by
-//! `.`; `*` and `>` are wildcards only when they are a whole token. Everything here is a pure
-//! function that neither allocates nor fails.
+//! `.`; `*` and `>` are wildcards only when they are a whole token. The functions here neither
+//! allocate nor fail. To compare one subject with many, use [`Tokenized`].
+
+use smallvec::SmallVec;
 
 /// The byte between two tokens.
 pub const TOKEN_SEPARATOR: u8 = b'.';
@@ -221,8 +223,15 @@ pub fn match_literal(literal: &[u8], filter: &[u8]) -> bool {
 /// even for emptiness, and a filter token that merely starts with `*` accepts any literal token. An
 /// empty token elsewhere gives false.
 pub fn is_subset_match(subject: &[u8], filter: &[u8]) -> bool {
-    let mut subject_tokens = tokens(subject);
-    for wanted in tokens(filter) {
+    tokens_are_subset(tokens(subject), tokens(filter))
+}
+
+#[inline]
+fn tokens_are_subset<'a, 'b>(
+    mut subject_tokens: impl Iterator<Item = &'a [u8]>,
+    filter_tokens: impl Iterator<Item = &'b [u8]>,
+) -> bool {
+    for wanted in filter_tokens {
         let Some(token) = subject_tokens.next() else { return false };
         match (wanted, token) {
             ([], _) => return false,
@@ -254,14 +263,15 @@ pub fn subject_matches_filter(subject: &[u8], filter: &[u8]) -> bool {
 /// As in the Go server, when both hold wildcards a token that merely starts with `*` or `>` counts
 /// as able to match: false positives are possible, false negatives are not.
 pub fn subjects_collide(a: &[u8], b: &[u8]) -> bool {
-    if a == b {
-        return true;
-    }
-    let (shape_a, shape_b) = (WildcardUse::of(a), WildcardUse::of(b));
+    a == b || tokens_collide(tokens(a), &WildcardUse::of(a), b)
+}
+
+fn tokens_collide<'a>(a: impl Iterator<Item = &'a [u8]>, shape_a: &WildcardUse, b: &[u8]) -> bool {
+    let shape_b = WildcardUse::of(b);
     match (shape_a.any(), shape_b.any()) {
         (false, false) => return false,
-        (false, true) => return is_subset_match(a, b),
-        (true, false) => return is_subset_match(b, a),
+        (false, true) => return tokens_are_subset(a, tokens(b)),
+        (true, false) => return tokens_are_subset(tokens(b), a),
         (true, true) => {}
     }
     // The shorter subject must end in `>` to cover the length of the other.
@@ -270,7 +280,7 @@ pub fn subjects_collide(a: &[u8], b: &[u8]) -> bool {
         std::cmp::Ordering::Less => shape_a.full,
         std::cmp::Ordering::Greater => shape_b.full,
     };
-    lengths_meet && tokens(a).zip(tokens(b)).all(|(x, y)| tokens_could_meet(x, y))
+    lengths_meet && a.zip(tokens(b)).all(|(x, y)| tokens_could_meet(x, y))
 }
 
 struct WildcardUse {
@@ -307,7 +317,13 @@ fn tokens_could_meet(a: &[u8], b: &[u8]) -> bool {
 /// Whether some literal subject matches both subscription subjects, exactly: unlike
 /// [`subjects_collide`], `*` and `>` inside a longer token are ordinary bytes.
 pub fn subjects_overlap(a: &[u8], b: &[u8]) -> bool {
-    let (mut tokens_a, mut tokens_b) = (tokens(a), tokens(b));
+    tokens_overlap(tokens(a), tokens(b))
+}
+
+fn tokens_overlap<'a, 'b>(
+    mut tokens_a: impl Iterator<Item = &'a [u8]>,
+    mut tokens_b: impl Iterator<Item = &'b [u8]>,
+) -> bool {
     loop {
         match (tokens_a.next(), tokens_b.next()) {
             (None, None) => return true,
@@ -321,6 +337,41 @@ pub fn subjects_overlap(a: &[u8], b: &[u8]) -> bool {
                 }
             }
         }
+    }
+}
+
+/// A subject that is compared with many others. Each comparison takes time only for the other
+/// subject, however long this one is.
+pub struct Tokenized<'a> {
+    subject: &'a [u8],
+    tokens: SmallVec<[&'a [u8]; 16]>,
+    shape: WildcardUse,
+}
+
+impl<'a> Tokenized<'a> {
+    /// Splits a subject, which need not be valid.
+    pub fn new(subject: &'a [u8]) -> Self {
+        Tokenized { subject, tokens: tokens(subject).collect(), shape: WildcardUse::of(subject) }
+    }
+
+    /// [`is_subset_match`] with this as the subject.
+    pub fn is_subset_of(&self, filter: &[u8]) -> bool {
+        tokens_are_subset(self.tokens.iter().copied(), tokens(filter))
+    }
+
+    /// [`is_subset_match`] with this as the filter.
+    pub fn covers(&self, subject: &[u8]) -> bool {
+        tokens_are_subset(tokens(subject), self.tokens.iter().copied())
+    }
+
+    /// [`subjects_collide`] for this subject and `other`.
+    pub fn collides_with(&self, other: &[u8]) -> bool {
+        self.subject == other || tokens_collide(self.tokens.iter().copied(), &self.shape, other)
+    }
+
+    /// [`subjects_overlap`] for this subject and `other`.
+    pub fn overlaps(&self, other: &[u8]) -> bool {
+        tokens_overlap(self.tokens.iter().copied(), tokens(other))
     }
 }
 
@@ -536,6 +587,20 @@ mod tests {
         for (a, b, expected) in table {
             assert_eq!(subjects_overlap(a.as_bytes(), b.as_bytes()), expected, "{a} and {b}");
             assert_eq!(subjects_overlap(b.as_bytes(), a.as_bytes()), expected, "{b} and {a}");
+        }
+    }
+
+    #[test]
+    fn a_tokenized_subject_compares_like_its_text() {
+        let all = ["", "a", "*", ">", "a.b", "a.*", "*.b", "a.>", "a..b", "*.*b", "a.b.c"];
+        for a in all.map(str::as_bytes) {
+            let tokenized = Tokenized::new(a);
+            for b in all.map(str::as_bytes) {
+                assert_eq!(tokenized.is_subset_of(b), is_subset_match(a, b));
+                assert_eq!(tokenized.covers(b), is_subset_match(b, a));
+                assert_eq!(tokenized.collides_with(b), subjects_collide(b, a));
+                assert_eq!(tokenized.overlaps(b), subjects_overlap(b, a));
+            }
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::store::read_budget::quickly;
 use crate::types::StreamSequence;
 use crate::util::work_counter;
 use std::ops::Bound::{Excluded, Included, Unbounded};
-use sublist::subject;
+use sublist::subject::Tokenized;
 
 /// How what was purged relates to what the consumer delivers.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -144,17 +144,17 @@ impl Consumer {
 
     /// How much of what the consumer delivers is part of `purged`.
     fn share_of(&self, purged: &str) -> Purged {
-        let purged = purged.as_bytes();
         let mut filters = self.config().filters().map(str::as_bytes).peekable();
         if filters.peek().is_none() {
             return Purged::Some;
         }
+        let purged = Tokenized::new(purged.as_bytes());
         let mut all = true;
         let mut some = false;
         for filter in filters {
-            let is_part = subject::is_subset_match(filter, purged);
+            let is_part = purged.covers(filter);
             all &= is_part;
-            some |= is_part || subject::subjects_overlap(filter, purged);
+            some |= is_part || purged.overlaps(filter);
         }
         match (all, some) {
             (true, _) => Purged::All,

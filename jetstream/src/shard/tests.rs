@@ -9,6 +9,7 @@ pub(crate) mod damage;
 pub(crate) mod deletion;
 pub(crate) mod delivery;
 pub(crate) mod expiry;
+pub(crate) mod large_states;
 pub(crate) mod management;
 pub(crate) mod mirrors;
 pub(crate) mod origins;

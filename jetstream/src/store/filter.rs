@@ -290,7 +290,9 @@ pub fn wildcard_matches(filter: &[u8], subject: &[u8]) -> bool {
                 (filter, subject) = (rest, &subject[len..]);
             }
             _ => {
-                let len = memchr::memchr(b'.', filter).unwrap_or(filter.len());
+                // A token that is longer than the subject cannot match, wherever it ends.
+                let head = filter.get(..=subject.len()).unwrap_or(filter);
+                let len = memchr::memchr(b'.', head).unwrap_or(head.len());
                 let (token, rest) = filter.split_at(len);
                 match subject.strip_prefix(token) {
                     Some(after) if len > 0 => (filter, subject) = (rest, after),

@@ -10,7 +10,7 @@ use crate::quote::quote;
 use crate::schedules::{InvalidSchedule, is_schedule, next_firing};
 use crate::types::MessageTtl;
 use crate::util::time::Timestamp;
-use sublist::subject::{is_valid_publish_subject, subjects_collide};
+use sublist::subject::{Tokenized, is_valid_publish_subject};
 
 /// The longest record a file can hold.
 const MAX_FILE_RECORD: u64 = 32 << 20;
@@ -188,8 +188,11 @@ fn check_pattern(
     }
 
     let covered = |subject: &[u8]| {
-        subject.len() <= super::config::MAX_COMPARED_SUBJECT_BYTES
-            && config.subjects.iter().any(|own| subjects_collide(own.as_bytes(), subject))
+        if subject.len() > super::config::MAX_COMPARED_SUBJECT_BYTES {
+            return false;
+        }
+        let subject = Tokenized::new(subject);
+        config.subjects.iter().any(|own| subject.collides_with(own.as_bytes()))
     };
     if !covered(target) {
         return Err(ErrorKind::MessageSchedulesTargetInvalid.into());

@@ -29,7 +29,7 @@ use jetstream::util::random::Random;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use sublist::subject::subjects_collide;
+use sublist::subject::Tokenized;
 
 /// How long a list waits for replies.
 const TIMEOUT: Time = Time::from_secs(4);
@@ -249,7 +249,8 @@ fn stream_names(
     request: &Request<'_>,
     cx: &ClusterContext<'_>,
 ) -> Vec<String> {
-    let collides = |own: &String| subjects_collide(own.as_bytes(), requested.subject.as_bytes());
+    let filter = Tokenized::new(requested.subject.as_bytes());
+    let collides = |own: &String| filter.collides_with(own.as_bytes());
     let streams = cx.meta.assignments().streams(&request.account);
     let configs = streams.map(|stream| &stream.assignment.stream.config);
     let wanted = configs

@@ -171,7 +171,8 @@ fn check_push(config: &ConsumerConfig, stream: &StreamConfig) -> Result<(), ApiE
     // Between servers, these share a line with the stored subject and the ack subject.
     let length = deliver.len() + config.deliver_group.len();
     refuse_if!(length > subject::MAX_SUBJECT_BYTES / 2, ConsumerInvalidDeliverSubject);
-    let returns = |stored: &String| subject::is_subset_match(deliver, stored.as_bytes());
+    let deliver = subject::Tokenized::new(deliver);
+    let returns = |stored: &String| deliver.is_subset_of(stored.as_bytes());
     refuse_if!(stream.subjects.iter().any(returns), ConsumerDeliverCycle);
     refuse_if!(config.max_waiting != 0, ConsumerPushMaxWaiting);
     refuse_if!(

@@ -23,7 +23,7 @@ use crate::shard::{Host, Level, Shard, ShardContext, StreamKey};
 use crate::util::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use sublist::subject::subjects_collide;
+use sublist::subject::Tokenized;
 
 /// The purge of an account, which goes from shard to shard.
 struct Purge {
@@ -127,7 +127,8 @@ impl Shard {
     /// offline reason.
     fn streams_with(&self, account: &str, subject: &str) -> Listed {
         let Some(state) = self.accounts.get(account) else { return Vec::new() };
-        let collides = |own: &String| subjects_collide(own.as_bytes(), subject.as_bytes());
+        let filter = Tokenized::new(subject.as_bytes());
+        let collides = |own: &String| filter.collides_with(own.as_bytes());
         let wanted =
             |config: &StreamConfig| subject.is_empty() || config.subjects.iter().any(collides);
         let online = self.streams.of_account(state).filter(|entry| wanted(entry.stream.config()));

@@ -20,7 +20,9 @@ use crate::overlaps::Subjects;
 use crate::quote::quote;
 use crate::store::file::record::MAX_SEQUENCE;
 use std::fmt::Display;
-use sublist::subject::{MAX_SUBJECT_BYTES, is_subset_match, is_valid_subject, subjects_collide};
+use sublist::subject::{
+    MAX_SUBJECT_BYTES, Tokenized, is_subset_match, is_valid_subject, subjects_collide,
+};
 use sublist::transform::{SubjectTransform, validate_mapping};
 
 /// Length of the longest name.
@@ -476,8 +478,9 @@ fn check_republish(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Ch
         republish.destination.clone_from(&transform.destination);
     }
 
+    let target = Tokenized::new(republish.destination.as_bytes());
     require(
-        !config.subjects.iter().any(|subject| collide(&republish.destination, subject)),
+        !config.subjects.iter().any(|subject| target.collides_with(subject.as_bytes())),
         "stream configuration for republish destination forms a cycle",
     )?;
     let (source, destination) = (&republish.source, &republish.destination);

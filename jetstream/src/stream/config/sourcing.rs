@@ -164,6 +164,7 @@ fn check_sources<'a>(
 ) -> Checked {
     let mut names = HashSet::new();
     let mut consumers = HashSet::new();
+    let mut origins = HashSet::new();
     for source in &config.sources {
         if !is_valid_asset_name(&source.name) {
             return Err(ErrorKind::SourceInvalidStreamName.into());
@@ -199,7 +200,9 @@ fn check_sources<'a>(
 
         if let Some(external) = &source.external {
             seen.external(external);
-        } else if let Some(origin) = context.streams.config(&source.name) {
+        } else if let Some(origin) = context.streams.config(&source.name)
+            && origins.insert(source.name.as_str())
+        {
             seen.origin_subjects.extend(origin.subjects.iter().map(String::as_str));
             if is_too_small(config, origin) {
                 return Err(ErrorKind::SourceMaxMessageSizeTooBig.into());

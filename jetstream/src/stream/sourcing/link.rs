@@ -13,6 +13,7 @@ use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 use std::time::Duration;
+use sublist::subject::{Tokenized, is_valid_literal_subject};
 use sublist::transform::SubjectTransform;
 
 /// How long the reply to a request for a consumer may take. The next attempt follows at once.
@@ -182,8 +183,14 @@ impl Link {
 
     /// The subject under which a message of the origin is stored.
     pub(super) fn transformed(&self, subject: &Bytes, mut random: impl FnMut() -> u32) -> Bytes {
+        // Only the transform from `>` to `>` takes an invalid subject, and it changes nothing.
+        if self.transforms.is_empty() || !is_valid_literal_subject(subject) {
+            return subject.clone();
+        }
+        let tokenized = Tokenized::new(subject);
         self.transforms
             .iter()
+            .filter(|transform| tokenized.is_subset_of(transform.source()))
             .find_map(|transform| transform.match_subject(subject, &mut random).ok())
             .map_or_else(|| subject.clone(), Bytes::from)
     }
