@@ -5,12 +5,13 @@
 //! lock of its own: a caller that shares a list must lock it.
 //!
 //! Matching advances all candidate nodes together, token by token, without backtracking, and the
-//! nodes live in a table. So neither time nor stack depth depends on how wildcards are nested,
-//! which matters because the filters come from API requests.
+//! nodes live in a table. So the stack does not grow with the filters, which come from API
+//! requests. The time grows with their [`Patterns`].
 //!
 //! Invariant: every node but the root holds a value or leads to one that does, so that a node means
 //! interest. An insert that fails leaves no trace.
 
+mod patterns;
 mod small_map;
 
 use std::num::NonZeroUsize;
@@ -18,6 +19,7 @@ use std::num::NonZeroUsize;
 use slab::Slab;
 use smallvec::SmallVec;
 
+pub use self::patterns::Patterns;
 use self::small_map::SmallMap;
 use crate::subject::{self, FULL_WILDCARD, PARTIAL_WILDCARD};
 

@@ -5,7 +5,7 @@
 
 use super::decode::{Object, decode, is_empty, looks_like_json};
 use super::error::{ApiError, ErrorKind};
-use super::limits::{check_list_filter, check_request_size};
+use super::limits::{check_filter, check_list_filter, check_request_size};
 use super::requests::{
     CreateConsumerRequest, MessageDeleteRequest, PageRequest, PauseRequest, PeerRequest,
     PurgeRequest, RestoreRequest, SnapshotRequest, StepdownRequest, StreamConfigRequest,
@@ -249,17 +249,24 @@ fn parse_for_stream(
             Command::CreateStream(requested)
         }
         StreamCall::Update => Command::UpdateStream(body.read(&shapes::STREAM_CONFIG_REQUEST)?),
-        StreamCall::Info => Command::StreamInfo(body.optional(&shapes::STREAM_INFO_REQUEST)?),
+        StreamCall::Info => {
+            let requested: StreamInfoRequest = body.optional(&shapes::STREAM_INFO_REQUEST)?;
+            check_filter(&requested.subjects_filter)?;
+            Command::StreamInfo(requested)
+        }
         StreamCall::Delete => body.none().map(|()| Command::DeleteStream)?,
         StreamCall::Purge if !looks_like_json(body.bytes) => Command::PurgeStream(None),
         StreamCall::Purge => {
             let purge: PurgeRequest = body.read(&shapes::STREAM_PURGE_REQUEST)?;
             require(purge.sequence == 0 || purge.keep == 0, ErrorKind::BadRequest)?;
+            check_filter(&purge.filter)?;
             Command::PurgeStream(Some(purge))
         }
         StreamCall::MessageGet => {
             let get: GetRequest = body.required()?.read(&shapes::MSG_GET_REQUEST)?;
             get.check_single()?;
+            check_filter(&get.last_for)?;
+            check_filter(&get.next_for)?;
             Command::GetMessage(get)
         }
         StreamCall::MessageDelete => {
@@ -309,6 +316,7 @@ fn parse_for_consumer(
         }
         ConsumerCall::Unpin => {
             check_level(header)?;
+            check_request_size(body.bytes.len())?;
             if body.bytes.trim_ascii().is_empty() {
                 return Err(ErrorKind::InvalidJson.with("unexpected end of JSON input"));
             }

@@ -152,6 +152,10 @@ impl Walk {
     }
 
     fn wrong(&mut self, found: &str, object: &Object, path: &str, wanted: &str) {
+        // Each element of a long list may be wrong.
+        if self.first.is_some() {
+            return;
+        }
         let name = object.name;
         self.record(format!(
             "json: cannot unmarshal {found} into Go struct field {name}.{path} of type {wanted}"
@@ -170,7 +174,7 @@ impl Walk {
                 return reader.skip();
             }
             let Some((name, shape, within)) = find(object, key) else {
-                if self.strict {
+                if self.strict && self.first.is_none() {
                     self.record(format!("json: unknown field {}", quote(key)));
                 }
                 return reader.skip();
@@ -237,7 +241,9 @@ impl Walk {
                 reader.elements(&mut |reader| {
                     let value = self.value(reader, *of, object, path, &mut None);
                     // A `null` is an element all the same.
-                    list.push(value.unwrap_or_else(|| empty(*of)));
+                    if self.first.is_none() {
+                        list.push(value.unwrap_or_else(|| empty(*of)));
+                    }
                 });
                 return Some(Value::Array(list));
             }
@@ -253,6 +259,7 @@ impl Walk {
                 self.object(reader, of, path, &mut map);
                 return Some(Value::Object(map));
             }
+            _ if self.first.is_some() => {}
             _ => self.wrong(found, object, path, &shape.type_name()),
         }
         reader.skip();

@@ -2,14 +2,56 @@
 
 use super::responses::Page;
 use crate::api::error::{ApiError, ErrorKind};
-use crate::stream::config::MAX_COMPARED_SUBJECT_BYTES;
+use crate::stream::config::{MAX_COMPARED_SUBJECT_BYTES, MAX_SUBJECTS};
 use serde::Serialize;
+use sublist::gsl::Patterns;
 
 /// The longest body of a request, and so about the largest configuration. It has room for the most
 /// metadata beside 10,000 subjects of 35 bytes.
 pub const MAX_REQUEST_BYTES: usize = 512 * 1024;
 /// A page of a list ends with the asset whose configuration takes it to this size.
 pub const MAX_PAGE_BYTES: usize = 512 * 1024;
+
+/// The longest filter. No record of a store, also of a Go server's, has a longer subject.
+const MAX_FILTER_BYTES: usize = 0xffff;
+/// The most [`Patterns::steps`] of the filters of one request or consumer: some ten microseconds
+/// for each subject. It allows every placement of `*` in nine tokens.
+const MAX_MATCH_STEPS: usize = 1_024;
+
+/// Why a store is not searched with some filters.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum FilterError {
+    #[error("too many filter subjects, maximum allowed is {}", MAX_SUBJECTS)]
+    Count,
+    #[error("filter subject is too long, maximum allowed is {} bytes", MAX_FILTER_BYTES)]
+    Length,
+    #[error("filter subjects have too many tokens, or wildcards in too many different places")]
+    Patterns,
+}
+
+/// Checks the filters of a request or a consumer. Each subject of a stream may be matched against
+/// them.
+pub(crate) fn check_filters<'a>(
+    filters: impl Iterator<Item = &'a str> + Clone,
+) -> Result<(), FilterError> {
+    // Nearly all are too short to break any limit.
+    if filters.clone().map(|filter| filter.len() + 1).sum::<usize>() <= MAX_MATCH_STEPS {
+        Ok(())
+    } else if filters.clone().count() > MAX_SUBJECTS {
+        Err(FilterError::Count)
+    } else if filters.clone().any(|filter| filter.len() > MAX_FILTER_BYTES) {
+        Err(FilterError::Length)
+    } else if Patterns::of(filters.map(str::as_bytes)).steps > MAX_MATCH_STEPS {
+        Err(FilterError::Patterns)
+    } else {
+        Ok(())
+    }
+}
+
+/// Checks one filter in the body of a request; the error is `10003`.
+pub(crate) fn check_filter(filter: &str) -> Result<(), ApiError> {
+    check_filters(std::iter::once(filter)).map_err(|error| ErrorKind::BadRequest.because(error))
+}
 
 /// Checks the size of a request's body in bytes, before it is decoded.
 ///

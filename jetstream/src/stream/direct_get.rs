@@ -8,6 +8,7 @@ use super::message::Outbound;
 use super::republish::{open_block, put, put_bytes};
 use crate::api::decode::decode;
 use crate::api::error::{ApiError, ErrorKind};
+use crate::api::limits::{MAX_REQUEST_BYTES, check_filters};
 use crate::api::{level, shapes};
 use crate::gojson::or_default;
 use crate::headers;
@@ -29,6 +30,7 @@ const LEVEL_TOO_HIGH: &str = "412 Required Api Level";
 const EMPTY: &str = "408 Empty Request";
 const MALFORMED: &str = "408 Malformed Request";
 const CONFLICTING: &str = "408 Bad Request";
+const TOO_LARGE: &str = "408 Request Too Large";
 const NOT_FOUND: &str = "404 Message Not Found";
 const NO_RESULTS: &str = "404 No Results";
 const TOO_MANY: &str = "413 Too Many Results";
@@ -93,6 +95,9 @@ impl GetRequest {
 
     /// The request in a body, which is one JSON value. Unknown fields are passed over.
     fn parse(body: &[u8]) -> Result<Self, &'static str> {
+        if body.len() > MAX_REQUEST_BYTES {
+            return Err(TOO_LARGE);
+        }
         // An object with exact and unique names, as clients send it, needs only one pass.
         if body.starts_with(b"{")
             && let Ok(request) = serde_json::from_slice(body)
@@ -127,8 +132,13 @@ impl GetRequest {
             (next, multi),
         ]
         .contains(&(true, true));
-        let conflicting = conflicting || ceilings;
-        if conflicting { Err(CONFLICTING) } else { Ok(()) }
+        if conflicting || ceilings {
+            return Err(CONFLICTING);
+        }
+
+        let filters = self.multi_last_for.iter().chain([&self.last_for, &self.next_for]);
+        let filters = filters.map(String::as_str).filter(|filter| !filter.is_empty());
+        check_filters(filters).map_err(|_| TOO_LARGE)
     }
 
     /// Whether the request says nothing but how the reply should look.

@@ -5,12 +5,77 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, DeliverPolicy, RetentionPolicy, StreamConfig};
 use crate::overlaps::have_collision;
 use crate::util::random::Random;
+use sublist::gsl::Patterns;
+use sublist::subject::num_tokens;
 
 const MAX_NAME_LEN: usize = 255;
 /// The length of a name made up for a consumer without one.
 const GENERATED_NAME_LEN: usize = 8;
 /// How many consumers of mirrors and sources a stream may have, if its account's limit is lower.
 const MAX_INTERNAL: usize = 1_000;
+
+/// A consumer up to this [`weight`] is bounded well enough by the number of consumers.
+const FREE_WEIGHT: usize = 4 << 10;
+/// What the heavier consumers of a stream may weigh: so much for each consumer that the account
+/// allows, and at least [`MIN_TOTAL_WEIGHT`].
+const WEIGHT_PER_CONSUMER: usize = 64 << 10;
+const MIN_TOTAL_WEIGHT: usize = 32 << 20;
+/// The most [`Patterns::steps`] of their filters together, which each message may take.
+const MAX_TOTAL_STEPS: usize = 8_192;
+
+/// About the bytes that a configuration takes with its copies and its nodes in the filter indexes.
+/// Patterns count too: a message is matched against all of them once for each that it matches.
+fn weight(config: &ConsumerConfig) -> usize {
+    let texts = config
+        .filters()
+        .chain(config.metadata.iter().flat_map(|(key, value)| [key, value]))
+        .chain([&*config.sample_freq, &*config.deliver_group]);
+    let bytes: usize = texts.map(str::len).sum();
+    let tokens: usize = config.filters().map(str::as_bytes).map(num_tokens).sum();
+    let Patterns { count, steps } = Patterns::of(config.filters().map(str::as_bytes));
+    count.saturating_mul(32 * steps).saturating_add(2 * bytes + 128 * tokens)
+}
+
+/// Checks that a new or updated consumer of a limited account keeps its stream's consumers within
+/// their total weight. `all` includes the consumer's current configuration, if it has one.
+///
+/// # Errors
+/// `10012`.
+pub(crate) fn check_weight<'a>(
+    config: &ConsumerConfig,
+    limits: &ConsumerLimits,
+    all: impl Iterator<Item = (&'a str, &'a ConsumerConfig)>,
+) -> Result<(), ApiError> {
+    let Ok(limit @ 1..) = usize::try_from(limits.account_max_consumers) else { return Ok(()) };
+    let own = weight(config);
+    if own <= FREE_WEIGHT {
+        return Ok(());
+    }
+
+    let mut total = own;
+    let mut heavy = vec![config];
+    for (name, other) in all {
+        let theirs = weight(other);
+        if name == config.given_name() {
+            // Clients repeat their requests, also where a Go server has admitted too much.
+            if own <= theirs && config.filters().eq(other.filters()) {
+                return Ok(());
+            }
+        } else if theirs > FREE_WEIGHT {
+            total = total.saturating_add(theirs);
+            heavy.push(other);
+        }
+    }
+
+    let filters = heavy.into_iter().flat_map(|it| it.filters()).map(str::as_bytes);
+    if total > limit.saturating_mul(WEIGHT_PER_CONSUMER).max(MIN_TOTAL_WEIGHT)
+        || Patterns::of(filters).steps > MAX_TOTAL_STEPS
+    {
+        let text = "filters and metadata of the stream's consumers are too large in total";
+        return Err(ErrorKind::ConsumerCreate.with(text));
+    }
+    Ok(())
+}
 
 /// Checks a new consumer that is marked as that of a mirror or source. These do not count towards
 /// `max_consumers`, but any client can set the mark, so a limited account has a limit for them too.

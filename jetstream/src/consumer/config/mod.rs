@@ -1,7 +1,8 @@
 //! The configuration of a consumer: defaults, checks, and what may change.
 //!
 //! A request goes through [`request::check`], [`defaults::apply`] and [`validate::check`]; then
-//! [`admission::check_new`] or, when a consumer of that name exists, [`update::check`].
+//! [`admission::check_weight`], and [`admission::check_new`] or, when a consumer of that name
+//! exists, [`update::check`].
 
 pub(crate) mod admission;
 pub mod defaults;

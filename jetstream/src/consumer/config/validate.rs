@@ -15,8 +15,6 @@ const MAX_METADATA_LEN: usize = 128 * 1024;
 const MIN_HEARTBEAT: i64 = 100_000_000;
 const MIN_MAX_EXPIRES: i64 = 1_000_000;
 const MAX_GROUP_LEN: usize = 16;
-/// Most filters of a consumer, as of subjects of a stream.
-const MAX_FILTERS: usize = crate::stream::config::MAX_SUBJECTS;
 /// Most priority groups, and most waits before redeliveries.
 const MAX_LIST: usize = 1_000;
 
@@ -104,8 +102,9 @@ pub fn check(
 
 /// Checks the lengths of lists, which bound the cost of validation.
 fn check_lengths(config: &ConsumerConfig) -> Result<(), ApiError> {
+    crate::api::limits::check_filters(config.filters())
+        .map_err(|error| invalid(&error.to_string()))?;
     for (what, count, max) in [
-        ("filter subjects", config.filter_subjects.len(), MAX_FILTERS),
         ("priority groups", config.priority_groups.len(), MAX_LIST),
         ("backoff values", config.backoff.len(), MAX_LIST),
         ("bytes in the deliver subject", config.deliver_subject.len(), MAX_COMPARED_SUBJECT_BYTES),

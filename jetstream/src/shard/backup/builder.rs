@@ -314,6 +314,7 @@ impl StreamBuilder {
         check_request_size(encoded_size(config))?;
         defaults::apply(config, stream, limits, false)?;
         validate::check(config, stream, limits, false)?;
+        admission::check_weight(config, limits, others.clone())?;
         admission::check_new(config, stream, limits, others)
     }
 

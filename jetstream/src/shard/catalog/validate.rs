@@ -155,6 +155,7 @@ impl ShardContext<'_> {
         let current = others.clone().find(|(name, _)| !given.is_empty() && *name == given);
         let current = current.map(|(_, config)| config);
         complete_consumer(&mut config, current, stream, &limits, &new_name, pedantic)?;
+        admission::check_weight(&config, &limits, others.clone())?;
 
         let tier_limit = usize::try_from(limits.account_max_consumers).ok();
         let tier_limit = tier_limit.filter(|limit| is_tiered && *limit > 0);

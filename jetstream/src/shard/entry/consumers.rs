@@ -60,6 +60,7 @@ impl StreamEntry {
         let current = known.and_then(|id| self.consumers.get(id));
         let current = current.map(|current| current.consumer.config());
         complete_consumer(&mut config, current, stream, &limits, &name, requested.pedantic)?;
+        admission::check_weight(&config, &limits, self.consumers.configs())?;
 
         if let Some(id) = known {
             return Ok(ConsumerPlan::Update(id, config));
