@@ -200,11 +200,18 @@ impl<T: Ord> GenericSublist<T> {
 
     /// Calls `visit` for every value whose subject matches the literal `subject`. A subject with an
     /// empty token matches nothing.
-    pub fn match_subject(&self, subject: &[u8], mut visit: impl FnMut(&T)) {
-        self.match_until(subject, |node| {
+    pub fn match_subject(&self, subject: &[u8], visit: impl FnMut(&T)) {
+        self.match_counting(subject, visit);
+    }
+
+    /// Like [`match_subject`](Self::match_subject), and returns how many nodes it has visited.
+    pub fn match_counting(&self, subject: &[u8], mut visit: impl FnMut(&T)) -> usize {
+        let mut steps = 0;
+        self.match_until(subject, &mut steps, |node| {
             node.values.keys().for_each(&mut visit);
             true
         });
+        steps
     }
 
     /// Calls `visit` for each value whose subject overlaps `subject`, which may have wildcards too.
@@ -278,14 +285,14 @@ impl<T: Ord> GenericSublist<T> {
 
     /// Whether any value's subject matches the literal `subject`.
     pub fn has_interest(&self, subject: &[u8]) -> bool {
-        !self.match_until(subject, |_| false)
+        !self.match_until(subject, &mut 0, |_| false)
     }
 
     /// How many values [`match_subject`](Self::match_subject) would visit. The Go server stops at
     /// the first `>` and so counts fewer where subjects overlap.
     pub fn num_interest(&self, subject: &[u8]) -> usize {
         let mut found = 0;
-        self.match_until(subject, |node| {
+        self.match_until(subject, &mut 0, |node| {
             found += node.values.len();
             true
         });
@@ -322,8 +329,13 @@ impl<T: Ord> GenericSublist<T> {
     }
 
     /// Calls `visit` for every node with values whose subject matches. Stops and returns false as
-    /// soon as `visit` returns false.
-    fn match_until(&self, subject: &[u8], mut visit: impl FnMut(&Node<T>) -> bool) -> bool {
+    /// soon as `visit` returns false. Adds the nodes on its way to `steps`.
+    fn match_until(
+        &self,
+        subject: &[u8],
+        steps: &mut usize,
+        mut visit: impl FnMut(&Node<T>) -> bool,
+    ) -> bool {
         if subject::has_empty_token(subject) {
             return true;
         }
@@ -333,6 +345,7 @@ impl<T: Ord> GenericSublist<T> {
         let mut tokens = subject::tokens(subject).peekable();
         while let Some(token) = tokens.next() {
             let is_last = tokens.peek().is_none();
+            *steps += active.len();
             for &at in &active {
                 let node = &self.nodes[at];
                 if node.full().is_some_and(|full| !visit(&self.nodes[full])) {

@@ -4,6 +4,7 @@
 //! finds those whose filters match in the time it takes to walk the subject.
 
 use crate::config::ConsumerConfig;
+use crate::store::filter::STEPS_OF_A_MATCH;
 use sublist::gsl::GenericSublist;
 
 /// The filter of consumers without filters.
@@ -49,9 +50,9 @@ impl<T: Ord + Copy> FilterIndex<T> {
     }
 
     /// Calls `visit` for every consumer that gets messages of `subject`. A consumer whose filters
-    /// overlap may be visited more than once.
-    pub fn matching(&self, subject: &[u8], mut visit: impl FnMut(T)) {
-        self.list.match_subject(subject, |id| visit(*id));
+    /// overlap may be visited more than once. Returns the cost beyond that of an ordinary match.
+    pub fn matching(&self, subject: &[u8], mut visit: impl FnMut(T)) -> usize {
+        self.list.match_counting(subject, |id| visit(*id)) / STEPS_OF_A_MATCH
     }
 
     /// Whether any consumer has this very filter.

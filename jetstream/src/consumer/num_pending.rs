@@ -13,10 +13,11 @@ use super::subject_order::IndexState;
 use super::{Consumer, Turn};
 use crate::config::{ConsumerConfig, DeliverPolicy};
 use crate::store::error::StoreResult;
-use crate::store::filter::SubjectFilter;
+use crate::store::filter::{BYTES_OF_A_MATCH, SubjectFilter};
 use crate::store::{Pending, Store};
 use crate::stream::LARGE;
 use crate::types::StreamSequence;
+use sublist::subject::MAX_SUBJECT_BYTES;
 
 /// Which messages are to be counted.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -71,11 +72,19 @@ impl Count {
         all
     }
 
+    /// Whether [`Count::all`] surely reuses the result of `previous`. Skip lists are too long to be
+    /// compared in a turn.
+    pub(crate) fn repeats(&self, previous: &Count) -> bool {
+        self.skip_list.is_none() && self == previous
+    }
+
     /// Whether counting may take long, or wait for a job that has the store.
     pub fn takes_long(&self, store: &dyn Store) -> bool {
         let listed = self.skip_list.as_ref().map_or(0, |list| list.sequences.len() as u64);
         let is_by_subject = !self.filter.is_all() || self.last_per_subject;
-        store.is_leased() || (is_by_subject && store.fast_state().messages.max(listed) >= LARGE)
+        store.is_leased()
+            || (is_by_subject
+                && self.filter.cost_of(store.fast_state().messages).max(listed) >= LARGE)
     }
 }
 
@@ -228,6 +237,26 @@ impl Consumer {
                 ));
             }
         }
+    }
+
+    /// What a bulk removal costs for the consumer's filters, in notifications: each is compared
+    /// with that of a purge, and a small stream is counted at once.
+    pub(crate) fn cost_of_filters(&self, store: &dyn Store) -> usize {
+        let compared: usize =
+            self.config().filters().map(|filter| 1 + filter.len() / BYTES_OF_A_MATCH).sum();
+        if store.is_leased()
+            || matches!(self.filter, SubjectFilter::All | SubjectFilter::Literal(_))
+        {
+            return compared;
+        }
+        let state = store.fast_state();
+        let matches = self.filter.cost_of(state.messages);
+        if matches >= LARGE {
+            return compared;
+        }
+        // A count copies the subjects, which may be most of the bytes.
+        let copied = state.bytes.min(state.num_subjects.saturating_mul(MAX_SUBJECT_BYTES as u64));
+        compared + (matches / 8 + copied / 4096) as usize
     }
 
     /// The number of entries that one call checks when messages are removed.

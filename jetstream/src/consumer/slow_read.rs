@@ -13,6 +13,8 @@ use std::time::Duration;
 /// The bytes of blocks after which one call stops searching for messages that match its filter. It
 /// is less than [`ALLOWANCE`], so that a search of loaded blocks pauses before it gives up.
 pub(super) const MAX_SEARCHED_PER_TURN: u64 = 2 << 20;
+/// The highest [`SubjectFilter::cost`] with which a search is a short job.
+const MAX_COST_OF_SHORT_READ: usize = 2;
 /// How long a consumer waits after it could not read its stream.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -42,6 +44,11 @@ pub struct SlowRead {
 }
 
 impl SlowRead {
+    /// Whether its filter makes the search too long for a short job.
+    pub(crate) fn is_long(&self) -> bool {
+        self.filter.cost() > MAX_COST_OF_SHORT_READ
+    }
+
     /// Searches, in files for a block or two. Returns a sequence before which nothing matches;
     /// `None` after an error.
     pub fn run(&self, store: &mut dyn Store) -> Option<StreamSequence> {

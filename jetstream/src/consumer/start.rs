@@ -44,12 +44,12 @@ impl Consumer {
             return false;
         }
         let state = store.fast_state();
-        if state.messages < LARGE || !Consumer::searches_at_start(config) {
+        let filter = SubjectFilter::any(config.filters());
+        if filter.cost_of(state.messages) < LARGE || !Consumer::searches_at_start(config) {
             return true;
         }
 
         let has_wildcard = config.filters().any(|filter| subject_has_wildcard(filter.as_bytes()));
-        let filter = SubjectFilter::any(config.filters());
         let search = |store: &mut dyn Store| {
             let first = chosen_start(config, &filter, store, &mut None)?.max(state.first_seq);
             store.num_pending(
@@ -58,7 +58,7 @@ impl Consumer {
                 config.deliver_policy == DeliverPolicy::LastPerSubject,
             )
         };
-        (!has_wildcard || state.num_subjects <= MAX_SUBJECTS)
+        (!has_wildcard || filter.cost_of(state.num_subjects) <= MAX_SUBJECTS)
             && quickly(store, &mut { ALLOWANCE / 4 }, search).is_some()
     }
 

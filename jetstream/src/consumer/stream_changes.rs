@@ -5,6 +5,7 @@ use super::delivery::load_known;
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use super::{Consumer, Turn};
 use crate::store::Store;
+use crate::store::filter::BYTES_OF_A_MATCH;
 use crate::store::read_budget::quickly;
 use crate::types::StreamSequence;
 use crate::util::work_counter;
@@ -45,6 +46,12 @@ impl Consumer {
     /// Whether messages of that subject are for this consumer.
     pub fn takes(&self, subject: &[u8]) -> bool {
         self.filter.matches(subject)
+    }
+
+    /// What matching that subject costs, in ordinary matches.
+    #[inline]
+    pub(crate) fn cost_of_match(&self, subject: &[u8]) -> usize {
+        self.filter.cost() + subject.len() / BYTES_OF_A_MATCH
     }
 
     /// Whether it has unacknowledged deliveries or a skip list. After a filter change, these may be

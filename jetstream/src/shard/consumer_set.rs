@@ -19,6 +19,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use thin_vec::ThinVec;
 
+/// The most different counts of one job. Each may search the whole stream, and the long jobs of
+/// other accounts get their turn only between two jobs.
+const MAX_COUNTS_PER_JOB: usize = 16;
+
 /// A consumer and the engine's state for it.
 pub struct ConsumerEntry {
     pub(super) id: ConsumerId,
@@ -257,15 +261,23 @@ impl ConsumerSet {
         self.uncounted.insert(id)
     }
 
-    /// Takes the work that counts and indexes the pending messages of the uncounted consumers, if
-    /// there is any.
+    /// Takes the work that counts and indexes the pending messages of the next uncounted consumers,
+    /// if there is any.
     pub(crate) fn take_counting(
         &mut self,
     ) -> Option<impl FnOnce(&mut dyn Store) -> Counts + use<>> {
-        let (mut counts, mut indexes) = (Vec::new(), Vec::new());
-        for id in std::mem::take(&mut self.uncounted) {
+        let mut counts: Vec<(ConsumerId, Count)> = Vec::new();
+        let mut indexes = Vec::new();
+        let mut different = 0;
+        while different < MAX_COUNTS_PER_JOB
+            && let Some(id) = self.uncounted.pop_first()
+        {
             let Some(found) = self.get_mut(id) else { continue };
-            counts.extend(found.consumer.wanted_count().map(|count| (id, count)));
+            if let Some(count) = found.consumer.wanted_count() {
+                different +=
+                    usize::from(counts.last().is_none_or(|(_, last)| !count.repeats(last)));
+                counts.push((id, count));
+            }
             indexes.extend(found.consumer.take_indexing().map(|indexing| (id, indexing)));
         }
 
@@ -329,48 +341,62 @@ impl ConsumerSet {
         &self.remote
     }
 
-    /// Visits the consumers whose filters match a subject.
-    pub(crate) fn matching(&mut self, subject: &[u8], mut visit: impl FnMut(&mut ConsumerEntry)) {
-        self.filters.matching(subject, |id| {
+    /// Visits the consumers whose filters match a subject. Returns the cost in ordinary matches,
+    /// including one match by each of them.
+    pub(crate) fn matching(
+        &mut self,
+        subject: &[u8],
+        mut visit: impl FnMut(&mut ConsumerEntry),
+    ) -> usize {
+        let mut cost = 0;
+        let searched = self.filters.matching(subject, |id| {
             if let Some(entry) = self.by_id.get_mut(&id) {
+                cost += entry.consumer.cost_of_match(subject);
                 visit(entry);
             }
         });
+        cost + searched
     }
 
     /// Visits the consumers that may hold a delivery with a subject which their filters no longer
-    /// match. Returns how many it checked.
+    /// match. Returns the cost in ordinary matches.
     pub(crate) fn formerly_matching(
         &mut self,
         subject: &[u8],
         mut visit: impl FnMut(&mut ConsumerEntry),
     ) -> usize {
-        let checked = self.refiltered.len();
+        let mut cost = 0;
         self.refiltered.retain(|id| {
             let Some(entry) = self.by_id.get_mut(id) else { return false };
+            cost += entry.consumer.cost_of_match(subject);
             if !entry.consumer.takes(subject) {
                 visit(entry);
             }
             entry.consumer.holds_deliveries()
         });
-        checked
+        cost
     }
 
     /// Whether any consumer takes a message, and whether one still needs it.
     pub(crate) fn demand(&mut self, sequence: StreamSequence, subject: &[u8]) -> Demand {
-        let needs = |id| self.by_id.get(&id).is_some_and(|it| it.consumer.needs(sequence, subject));
-        if needs(self.last_needed_by) {
-            return Demand { is_taken: true, is_needed: true };
+        let mut last = self.last_needed_by;
+        if let Some(entry) = self.get(last)
+            && entry.consumer.needs(sequence, subject)
+        {
+            let cost = entry.consumer.cost_of_match(subject);
+            return Demand { is_taken: true, is_needed: true, cost };
         }
+
         let mut demand = Demand::default();
-        self.filters.matching(subject, |id| {
+        let cost = self.matching(subject, |entry| {
             demand.is_taken = true;
-            if needs(id) {
+            if entry.consumer.needs(sequence, subject) {
                 demand.is_needed = true;
-                self.last_needed_by = id;
+                last = entry.id;
             }
         });
-        demand
+        self.last_needed_by = last;
+        Demand { cost, ..demand }
     }
 
     /// See [`Consumer::set_directory`].
@@ -447,5 +473,16 @@ pub(super) mod tests {
         set.remove(ids[0]);
         set.get_mut(ids[1]).expect("it stays").handover = Handover::None;
         assert_eq!((set.pop_elected(), set.pop_elected()), (Some(ids[2]), None));
+    }
+
+    #[test]
+    fn filters_that_match_nothing_are_paid_for() {
+        let (mut set, subject) = (ConsumerSet::default(), "a.".repeat(64) + "a");
+        for stars in 1..=32 {
+            let filter = "*.".repeat(stars) + &"a.".repeat(64 - stars) + "z";
+            set.insert(entry(stars as u64, &filter, false));
+        }
+        let demand = set.demand(StreamSequence::new(1), subject.as_bytes());
+        assert!(!demand.is_taken && demand.cost >= 32, "{demand:?}");
     }
 }

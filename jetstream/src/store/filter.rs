@@ -9,14 +9,20 @@ use ahash::RandomState;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 use std::sync::Arc;
-use sublist::gsl::SimpleSublist;
+use sublist::gsl::{Patterns, SimpleSublist};
 use sublist::stree::{SubjectTree, intersect_gsl};
+use sublist::subject::num_tokens;
 
 /// From so many wildcards on, a union keeps its filters in a list as well: matching then costs a
 /// walk along the subject instead of a comparison with each of them.
 const LISTED_WILDCARDS: usize = 8;
 /// From so many literals on, a union finds them by their hash.
 const HASHED_LITERALS: usize = 16;
+
+/// An ordinary match compares fewer tokens than this.
+pub(crate) const STEPS_OF_A_MATCH: usize = 32;
+/// An ordinary subject or filter is shorter than this.
+pub(crate) const BYTES_OF_A_MATCH: usize = 128;
 
 /// A set of subjects, given by literal subjects and wildcards.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,6 +48,8 @@ pub struct FilterUnion {
     list: Option<SimpleSublist>,
     /// A hash index of `literals`, when there are many.
     literal_index: Option<LiteralIndex>,
+    /// The most tokens of wildcards that one match compares.
+    steps: usize,
 }
 
 /// The positions of a union's literals, by their hash.
@@ -95,7 +103,10 @@ impl FilterUnion {
         });
         let literal_index =
             (literals.len() >= HASHED_LITERALS).then(|| LiteralIndex::new(&literals));
-        FilterUnion { literals, wildcards, list, literal_index }
+        let texts = wildcards.iter().map(SubjectFilter::text);
+        let steps =
+            if list.is_some() { Patterns::of(texts).steps } else { texts.map(num_tokens).sum() };
+        FilterUnion { literals, wildcards, list, literal_index, steps }
     }
 
     fn matches(&self, subject: &[u8]) -> bool {
@@ -178,6 +189,22 @@ impl SubjectFilter {
             SubjectFilter::Wildcard(wildcard) => wildcard_matches(wildcard, subject),
             SubjectFilter::Any(union) => union.matches(subject),
         }
+    }
+
+    /// How many ordinary matches one match may cost: 1, unless the filter is long or has many
+    /// patterns. Every budget that counts messages or subjects must multiply them by this.
+    #[inline]
+    pub(crate) fn cost(&self) -> usize {
+        match self {
+            SubjectFilter::All | SubjectFilter::Literal(_) => 1,
+            SubjectFilter::Wildcard(wildcard) => 1 + wildcard.len() / BYTES_OF_A_MATCH,
+            SubjectFilter::Any(union) => 1 + union.steps / STEPS_OF_A_MATCH,
+        }
+    }
+
+    /// The [cost](SubjectFilter::cost) of matching so many messages or subjects.
+    pub(crate) fn cost_of(&self, count: u64) -> u64 {
+        count.saturating_mul(self.cost() as u64)
     }
 
     /// What every matching subject starts with: for a quick look before [`SubjectFilter::matches`].

@@ -6,7 +6,7 @@
 
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
-use crate::store::filter::SubjectFilter;
+use crate::store::filter::{BYTES_OF_A_MATCH, SubjectFilter};
 use std::cell::Cell;
 use sublist::stree::SubjectTree;
 
@@ -17,7 +17,7 @@ pub(crate) const ALLOWANCE: u64 = 4 << 20;
 const BRIEF_ALLOWANCE: u64 = 32 << 20;
 /// The cost of looking at one subject of a tree, or one message in memory.
 pub(crate) const COST_OF_VISIT: u64 = 128;
-/// The maximum number of subjects that a quick read walks through, or records that it indexes.
+/// The most ordinary subjects that a quick read walks through, or records that it indexes.
 pub(crate) const MAX_VISITED: usize = 16_384;
 
 /// A store's count of what a quick read has spent.
@@ -74,6 +74,14 @@ impl ReadMeter {
         Ok(())
     }
 
+    /// Matches one subject of a scan, and pays for what that costs beyond an ordinary match. False
+    /// if the read gives up.
+    #[inline]
+    pub(crate) fn matches(&self, filter: &SubjectFilter, subject: &[u8]) -> bool {
+        let extra = filter.cost() - 1 + subject.len() / BYTES_OF_A_MATCH;
+        (extra == 0 || self.spend(extra as u64 * COST_OF_VISIT).is_ok()) && filter.matches(subject)
+    }
+
     /// Announces a search of `tree`.
     pub(crate) fn walk<V>(&self, filter: &SubjectFilter, tree: &SubjectTree<V>) -> StoreResult<()> {
         if self.can_walk(filter, tree) { Ok(()) } else { self.give_up() }
@@ -86,7 +94,8 @@ impl ReadMeter {
             return true;
         }
 
-        let mut visited = tree.len();
+        let cost = |subject_len: usize| filter.cost() + subject_len / BYTES_OF_A_MATCH;
+        let mut visited = tree.len().saturating_mul(cost(tree.mean_subject_len()));
         let is_narrow = visited <= MAX_VISITED || {
             visited = 0;
             filter.parts().into_iter().all(|part| {
@@ -94,8 +103,8 @@ impl ReadMeter {
                 let prefix = part.literal_prefix();
                 matches!(part, SubjectFilter::Literal(_))
                     || (!prefix.is_empty()
-                        && tree.match_until(&[prefix, b">"].concat(), |_, _| {
-                            visited += 1;
+                        && tree.match_until(&[prefix, b">"].concat(), |subject, _| {
+                            visited += cost(subject.len());
                             visited <= MAX_VISITED
                         }))
             })

@@ -154,7 +154,7 @@ impl Stream {
         let is_requested = given(fields.expected_last_subject_sequence).is_some();
         if !is_requested
             || !subject_has_wildcard(subject)
-            || self.store.fast_state().messages < LARGE
+            || SubjectFilter::new(subject).cost_of(self.store.fast_state().messages) < LARGE
         {
             return None;
         }

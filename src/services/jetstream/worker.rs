@@ -838,6 +838,16 @@ fn receive(
         header: message.header_bytes(),
         payload: message.body_bytes(),
     };
+    // A get with wildcards may use up the allowance of a whole turn. JSON can escape them.
+    let has_wildcard = |text: &[u8]| memchr::memchr3(b'*', b'>', b'\\', text).is_some();
+    let cost = match target {
+        // One of these can create files or apply many entries.
+        Target::Api | Target::Forwarded | Target::Group(_) | Target::Cluster => COST_BETWEEN_CHECKS,
+        Target::DirectGet(_) if has_wildcard(&incoming.payload) => COST_BETWEEN_CHECKS,
+        Target::DirectGetLast(_) if has_wildcard(&incoming.subject) => COST_BETWEEN_CHECKS,
+        _ => COST_OF_MESSAGE + incoming.subject.len() + incoming.header.len() + message.body.len(),
+    };
+
     if let Some(storage) = message.trace {
         let (storage, traces) = (storage.clone(), traces.clone());
         let trace = Trace::new(storage.only(), move |stream, traced| {
@@ -850,10 +860,5 @@ fn receive(
     } else {
         engine.received(target, &account.name, incoming, &Sender(message), time, out);
     }
-
-    match target {
-        // One of these can create files or apply many entries.
-        Target::Api | Target::Forwarded | Target::Group(_) | Target::Cluster => COST_BETWEEN_CHECKS,
-        _ => COST_OF_MESSAGE + message.body.len(),
-    }
+    cost
 }

@@ -44,6 +44,8 @@ pub struct SubjectTree<V> {
     root: Option<Link>,
     arena: Arena,
     leaves: Leaves<V>,
+    /// The sum of the subjects' lengths.
+    subject_bytes: usize,
 }
 
 /// Where a link to a node or an entry is stored.
@@ -62,7 +64,7 @@ enum Member {
 
 impl<V> Default for SubjectTree<V> {
     fn default() -> Self {
-        Self { root: None, arena: Arena::default(), leaves: Leaves::default() }
+        Self { root: None, arena: Arena::default(), leaves: Leaves::default(), subject_bytes: 0 }
     }
 }
 
@@ -80,6 +82,11 @@ impl<V> SubjectTree<V> {
     /// Whether there is no subject.
     pub fn is_empty(&self) -> bool {
         self.root.is_none()
+    }
+
+    /// The average length of the subjects, in bytes.
+    pub fn mean_subject_len(&self) -> usize {
+        self.subject_bytes / self.len().max(1)
     }
 
     /// Removes all subjects and frees their memory.
@@ -116,6 +123,9 @@ impl<V> SubjectTree<V> {
         let make = || (!full && Self::is_indexable(subject)).then(make);
         let id = self.locate_or_insert(subject, make)?;
         let inserted = self.leaves.len() != before;
+        if inserted {
+            self.subject_bytes += subject.len();
+        }
         Some((self.leaves.value_mut(id), inserted))
     }
 
@@ -156,6 +166,7 @@ impl<V> SubjectTree<V> {
         };
 
         let value = self.leaves.remove(&mut self.arena, id);
+        self.subject_bytes -= subject.len();
         match parent {
             // That was the last subject: free the whole arena.
             None => self.clear(),

@@ -19,7 +19,7 @@ use crate::util::time::Timestamp;
 use crate::util::work_counter;
 
 /// The budget for notifying a stream's consumers in one turn. A new message costs one unit per
-/// consumer, and a removed message several.
+/// consumer with an ordinary filter, and a removed message several.
 const MAX_NOTIFIED_PER_TURN: usize = 4_000;
 const COST_OF_REMOVAL: usize = 4;
 /// The maximum number of messages that a stream sends in one turn. One sync can release four times
@@ -120,8 +120,7 @@ impl StreamEntry {
                     cx.for_cluster.push(crate::shard::ShardEvent::Refused(self.id, reply));
                 }
                 StreamEffect::Stored { sequence, subject } => {
-                    self.consumers.matching(&subject, |c| {
-                        cost += 1;
+                    cost += self.consumers.matching(&subject, |c| {
                         c.consumer.stored(sequence, &subject);
                         if c.consumer.is_ready() && !c.queued {
                             c.queued = true;
@@ -141,10 +140,7 @@ impl StreamEntry {
                         c.consumer.removed(&mut turn, sequence, &subject);
                         touched.push(c.id);
                     };
-                    self.consumers.matching(&subject, |c| {
-                        cost += COST_OF_REMOVAL;
-                        notify(c);
-                    });
+                    cost += COST_OF_REMOVAL * self.consumers.matching(&subject, &mut notify);
                     cost += self.consumers.formerly_matching(&subject, notify);
                 }
                 StreamEffect::RemovedMany { .. } => {

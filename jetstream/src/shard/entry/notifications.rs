@@ -4,7 +4,7 @@ use crate::config::RetentionPolicy;
 use crate::consumer::Turn;
 use crate::consumer::index::filters as filters_of;
 use crate::shard::{ConsumerId, ConsumerSet};
-use crate::store::filter::SubjectFilter;
+use crate::store::filter::{BYTES_OF_A_MATCH, SubjectFilter};
 use crate::stream::Stream;
 use crate::types::StreamSequence;
 
@@ -47,7 +47,7 @@ impl Notifications {
     }
 
     /// Has the next consumer check a bounded number of its messages against the removal. Returns
-    /// the consumer and that number; `None` if it is gone, or all have finished.
+    /// the consumer and the cost; `None` if it is gone, or all have finished.
     pub(super) fn notify_removal(
         &mut self,
         consumers: &mut ConsumerSet,
@@ -58,18 +58,19 @@ impl Notifications {
         let id = left.pop()?;
         let consumer = &mut consumers.get_mut(id)?.consumer;
 
-        let checked = consumer.deliveries_under_way();
+        let mut cost = consumer.deliveries_under_way() + consumer.cost_of_filters(turn.store);
         let is_done = match removal {
             Removal::Unknown => consumer.removed_many(turn),
             Removal::Purge { filter, first } => {
                 let subject = filter.as_subject().and_then(|it| std::str::from_utf8(it).ok());
+                cost += subject.map_or(0, str::len) / BYTES_OF_A_MATCH;
                 consumer.purged(turn, subject, *first)
             }
         };
         if !is_done {
             left.push(id);
         }
-        Some((id, checked))
+        Some((id, cost))
     }
 
     /// Begins to notify the consumers of the stream's new retention policy.
@@ -94,7 +95,7 @@ impl Notifications {
             if retention == RetentionPolicy::Interest {
                 for filter in filters_of(entry.consumer.config()) {
                     stream.record_interest(filter.as_bytes(), true, count);
-                    notified += 1;
+                    notified += 1 + filter.len() / BYTES_OF_A_MATCH;
                 }
             }
         }

@@ -14,7 +14,7 @@ use crate::shard::{ConsumerSet, Level, ShardContext, StreamEntry};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::{Access, Store};
-use crate::stream::Stream;
+use crate::stream::{Demand, Stream};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
@@ -82,9 +82,13 @@ impl Range {
         // A replica only proposes removals here.
         let is_synced = matches!(prepared, Some(Preparation::Sync));
         let waits = !is_synced && !stream.is_replicated() && stream.store().removal_waits();
+        let mut spent = 0;
         for round in 0..MAX_RELEASED_PER_TURN {
             if sequence > last {
                 return Ok(None);
+            }
+            if spent >= Demand::MAX_COST_PER_TURN {
+                break;
             }
             let is_loaded = round == 0 && prepared.is_some();
             if !is_loaded && !stream.store().is_cached(&Access::Remove(sequence)) {
@@ -95,6 +99,7 @@ impl Range {
             let mut is_put_off = false;
             let stays = |subject: &[u8]| {
                 let demand = consumers.demand(sequence, subject);
+                spent += demand.cost;
                 let is_needed = demand.is_needed || (keeps_unwanted && !demand.is_taken);
                 is_put_off = waits && !is_needed;
                 is_needed || is_put_off
@@ -202,7 +207,12 @@ impl StreamEntry {
             Release::Range(range) => self.release_range(range, cx),
             Release::Acknowledged(mut all) => {
                 for (first, last) in all.take_part() {
-                    self.release_acked(first, last, cx);
+                    // Each range has a budget of its own.
+                    if cx.out.is_turn_over() {
+                        self.queue.push_release(Release::acked(first, last), cx.backlog, cx.ready);
+                    } else {
+                        self.release_acked(first, last, cx);
+                    }
                 }
                 if !all.is_empty() {
                     self.queue.push_release(Release::Acknowledged(all), cx.backlog, cx.ready);

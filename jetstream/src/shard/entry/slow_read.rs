@@ -120,8 +120,9 @@ impl StreamEntry {
             return self.readers.push(Runnable::Consumer(consumer), &self.queue, cx.ready);
         };
 
+        let cost = if read.is_long() { Cost::Grows } else { Cost::Waits };
         let search = move |store: &mut dyn Store| (read.run(store), read);
-        store.spawn(Cost::Waits, search, cx, move |entry, (next, read), cx| {
+        store.spawn(cost, search, cx, move |entry, (next, read), cx| {
             entry.readers.end_lease(Reader::Queued, &mut entry.queue);
             if let Some((entry, next)) = entry.consumers.get_mut(consumer).zip(next) {
                 entry.consumer.end_slow_read(&read, next);

@@ -470,11 +470,11 @@ impl StreamEntry {
             let has_consumers = !entry.consumers.is_empty();
             let demand = |sequence, subject: &[u8]| {
                 let mut demand = Demand::default();
-                entry.consumers.matching(subject, |it| {
+                let cost = entry.consumers.matching(subject, |it| {
                     demand.is_taken = true;
                     demand.is_needed |= it.consumer.needs(sequence, subject);
                 });
-                demand
+                Demand { cost, ..demand }
             };
             entry.stream.retention_scan_step(has_consumers, demand, cx.now)
         })

@@ -97,3 +97,47 @@ fn the_consumers_of_a_limited_account_have_a_total_weight() {
         assert_eq!(create(0, &filters[8]), 0, "an update replaces its former weight");
     }
 }
+
+/// The allowance of a turn once counted subjects, whatever it cost to match one.
+#[test]
+fn searches_with_costly_filters_or_among_long_subjects_leave_the_turn() {
+    let long = "s.".repeat(1_000) + "z";
+    let cases = [
+        ("a".to_owned(), json!({ "multi_last": mixes(8, "") })),
+        ("a".to_owned(), json!({ "next_by_subj": "*.".to_owned() + &"x".repeat(60_000) })),
+        ("a".to_owned(), json!({ "last_by_subj": "*.".to_owned() + &"x".repeat(60_000) })),
+        (long.repeat(2), json!({ "multi_last": ["*.*.x"] })),
+    ];
+    for storage in ["memory", "file"] {
+        for (tail, get) in &cases {
+            let mut bench = Bench::with(
+                Arc::new(SimDisk::new(1)),
+                Settings::new("/js", 1 << 30, 1 << 30),
+                &[("$G", tiers(AccountLimits::UNLIMITED))],
+            );
+            turn_budget::sized(&mut bench, "s", &format!(r#","storage":"{storage}""#), 0, 1);
+            for number in 0..900 {
+                bench.publish_in("$G", &format!("s.{number}.{tail}"), "", "", "");
+            }
+            bench.settle();
+
+            bench.publish_in("$G", "$JS.API.DIRECT.GET.s", "got", "", get.to_string());
+            assert!(bench.engine.has_jobs(), "{storage}: {:.40}", get.to_string());
+            bench.settle();
+            assert!(direct_status(&mut bench, get).contains("404"));
+        }
+    }
+}
+
+#[test]
+fn consumers_that_are_counted_by_several_jobs_all_get_their_count() {
+    let mut bench = Bench::new();
+    turn_budget::sized(&mut bench, "s", "", 2_000, 40);
+    for n in 0..40 {
+        bench.consumer("s", &format!("c{n}"), &format!(r#","filter_subject":"*.{n}""#));
+    }
+    assert_eq!(bench.api("STREAM.PURGE.s", r#"{"keep":1200}"#)["purged"], 800);
+    for n in 0..40 {
+        assert_eq!(bench.api(&format!("CONSUMER.INFO.s.c{n}"), "")["num_pending"], 30);
+    }
+}

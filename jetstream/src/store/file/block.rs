@@ -24,7 +24,6 @@ use super::scan::{ScanItem, scan_verified};
 use super::sketch::{self, Sketch, Wanted};
 use super::subject_index::{Slots, SubjectHash, SubjectIndex};
 use crate::disk::DiskFile;
-use crate::store::filter::SubjectFilter;
 use crate::store::seqset::SequenceSet;
 use crate::util::work_counter;
 
@@ -244,9 +243,9 @@ impl Block {
     }
 
     /// How many of its messages match, if the subjects are known from before.
-    pub(super) fn count_known(&self, filter: &SubjectFilter) -> Option<u64> {
+    pub(super) fn count_known(&self, matches: impl Fn(&[u8]) -> bool) -> Option<u64> {
         let subjects = self.counts()?.subjects.iter();
-        Some(subjects.filter(|(subject, _)| filter.matches(subject)).map(|(_, count)| count).sum())
+        Some(subjects.filter(|(subject, _)| matches(subject)).map(|(_, count)| count).sum())
     }
 
     fn counts(&self) -> Option<&Counted> {

@@ -114,7 +114,7 @@ impl FileStore {
             return Ok(0);
         }
         if start <= block.first.seq
-            && let Some(count) = block.count_known(filter)
+            && let Some(count) = block.count_known(|subject| self.meter.matches(filter, subject))
         {
             return Ok(count);
         }
@@ -134,13 +134,14 @@ impl FileStore {
             let prefix = filter.literal_prefix();
             if start == 0 {
                 loaded.visit_subjects(|subject, messages| {
-                    if subject.starts_with(prefix) && filter.matches(subject) {
+                    if subject.starts_with(prefix) && self.meter.matches(filter, subject) {
                         count += messages;
                     }
                 });
             } else {
                 loaded.visit_from(start, |_, subject| {
-                    let matches = subject.starts_with(prefix) && filter.matches(subject);
+                    let matches =
+                        subject.starts_with(prefix) && self.meter.matches(filter, subject);
                     count += u64::from(matches);
                     true
                 });

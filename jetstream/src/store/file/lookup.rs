@@ -11,6 +11,7 @@ use super::{FileStore, SubjectInfo};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::message::{MessageLayout, StoredMessage};
+use crate::store::read_budget::{COST_OF_VISIT, ReadMeter};
 use crate::store::{Lookup, Search};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -296,7 +297,7 @@ impl FileStore {
             let Some(block) = self.blocks.get_mut(position) else { return Ok(Stop::End) };
             let found = match requested {
                 Some(candidates) => first_of_candidates(block, candidates, start),
-                None => next_in_block(block, filter, start),
+                None => next_in_block(block, filter, start, &self.meter),
             };
             if let Some(seq) = found {
                 return Ok(Stop::Match((seq, position)));
@@ -362,7 +363,7 @@ impl FileStore {
             let Some(block) = self.blocks.get_mut(position) else { return Ok(None) };
             let found = match requested {
                 Some(candidates) => last_of_candidates(block, candidates, start),
-                None => previous_in_block(block, filter, start),
+                None => previous_in_block(block, filter, start, &self.meter),
             };
             if let Some(seq) = found {
                 return Ok(Some((seq, position)));
@@ -621,15 +622,23 @@ fn last_of_candidates(block: &mut Block, candidates: &[Candidate], to: u64) -> O
 
 /// The first match in a loaded block at or after `start`, one record after the other, unless the
 /// block has few subjects.
-fn next_in_block(block: &mut Block, filter: &SubjectFilter, start: u64) -> Option<u64> {
+fn next_in_block(
+    block: &mut Block,
+    filter: &SubjectFilter,
+    start: u64,
+    meter: &ReadMeter,
+) -> Option<u64> {
     let loaded = block.loaded.as_mut()?;
     if loaded.deserves_index() {
         let distinct = loaded.count_subjects() as u64;
-        if distinct * 4 < block.messages {
+        // A reader repeats this for each message, whereas a scan goes on where it has stopped.
+        let cost = filter.cost_of(distinct);
+        if distinct * 4 < block.messages && cost <= MAX_REQUESTED as u64 {
+            meter.spend(cost * COST_OF_VISIT / 4).ok()?;
             let mut names: Vec<Box<[u8]>> = Vec::new();
             let loaded = block.loaded.as_mut()?;
             loaded.visit_subjects(|subject, _| {
-                if filter.matches(subject) {
+                if meter.matches(filter, subject) {
                     names.push(subject.into());
                 }
             });
@@ -642,13 +651,13 @@ fn next_in_block(block: &mut Block, filter: &SubjectFilter, start: u64) -> Optio
     if loaded.deserves_sketches()
         && let Some(wanted) = Wanted::of(filter)
     {
-        return loaded.next_by_sketch(start, &wanted, |subject| filter.matches(subject));
+        return loaded.next_by_sketch(start, &wanted, |subject| meter.matches(filter, subject));
     }
 
     let prefix = filter.literal_prefix();
     let mut found = None;
     loaded.visit_from(start, |seq, subject| {
-        if subject.starts_with(prefix) && filter.matches(subject) {
+        if subject.starts_with(prefix) && meter.matches(filter, subject) {
             found = Some(seq);
         }
         found.is_none()
@@ -657,12 +666,19 @@ fn next_in_block(block: &mut Block, filter: &SubjectFilter, start: u64) -> Optio
 }
 
 /// The last match in a loaded block at or before `start`.
-fn previous_in_block(block: &mut Block, filter: &SubjectFilter, start: u64) -> Option<u64> {
+fn previous_in_block(
+    block: &mut Block,
+    filter: &SubjectFilter,
+    start: u64,
+    meter: &ReadMeter,
+) -> Option<u64> {
     let prefix = filter.literal_prefix();
     let mut seq = block.previous_live(start)?;
     loop {
         let subject = block.loaded.as_ref()?.subject_of(seq);
-        if subject.is_some_and(|subject| subject.starts_with(prefix) && filter.matches(subject)) {
+        if subject
+            .is_some_and(|subject| subject.starts_with(prefix) && meter.matches(filter, subject))
+        {
             return Some(seq);
         }
         seq = block.previous_live(seq.checked_sub(1)?)?;

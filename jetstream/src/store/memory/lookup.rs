@@ -79,7 +79,7 @@ impl MemoryStore {
                 .from(from)
                 .take(limit)
                 .take_while(|_| self.meter.spend(COST_OF_VISIT).is_ok())
-                .find(|(_, slot)| filter.matches(subject(slot)))
+                .find(|(_, slot)| self.meter.matches(filter, subject(slot)))
                 .map(|(sequence, _)| sequence)
         };
         if let Some(found) = scan(start, SCAN_FIRST) {

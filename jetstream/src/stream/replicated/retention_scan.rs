@@ -30,6 +30,13 @@ pub struct Demand {
     pub is_taken: bool,
     /// A consumer whose filter matches has not acknowledged the message.
     pub is_needed: bool,
+    /// What finding that out has cost, in ordinary matches.
+    pub cost: usize,
+}
+
+impl Demand {
+    /// The cost after which a turn checks no further message.
+    pub(crate) const MAX_COST_PER_TURN: usize = 16_384;
 }
 
 /// The acknowledged messages of a work queue whose removal this replica has not applied yet. Once a
@@ -116,7 +123,11 @@ impl Stream {
 
         let mut goes_on = true;
         let mut allowance = ALLOWANCE;
+        let mut spent = 0;
         for round in 0..MAX_SCANNED_PER_TURN {
+            if spent >= Demand::MAX_COST_PER_TURN {
+                break;
+            }
             let start = next.max(StreamSequence::new(1));
             let load = |store: &mut dyn Store| store.load_next(&SubjectFilter::All, start);
             // The driver prefetches only the first message of a part.
@@ -138,7 +149,8 @@ impl Stream {
             if next > last {
                 break;
             }
-            let Demand { is_taken, is_needed } = demand(next, message.subject());
+            let Demand { is_taken, is_needed, cost } = demand(next, message.subject());
+            spent += cost;
             // A work queue keeps what no consumer takes yet.
             if leads && !is_needed && (is_interest || is_taken || self.is_finished(next)) {
                 self.propose_removal(next);
