@@ -489,3 +489,13 @@ fn a_message_that_logs_while_it_is_rendered_does_not_block() {
     log_notice!(logger, "{}", Logs(&logger));
     assert_eq!(out.take(), "[WRN] inner\n[INF] outer\n");
 }
+
+/// A NAK of one megabyte once made a line of four.
+#[test]
+fn a_quoted_text_neither_fills_the_log_nor_forges_a_line() {
+    let (logger, out) = captured();
+    log_warn!(logger, "{}", "x".repeat(10_000));
+    assert_eq!(out.take(), format!("[WRN] {}... (1808 more bytes)\n", "x".repeat(8_192)));
+    log_warn!(logger, "bad name: a\n[INF] Server Exiting..");
+    assert_eq!(out.take(), "[WRN] bad name: a\n\t[INF] Server Exiting..\n");
+}

@@ -22,6 +22,9 @@ pub(super) const DELETED_BY_LIMITS: &str = "Message deleted by stream limits";
 /// As [`DELETED_BY_LIMITS`], for one message that was removed.
 pub(super) const UNACKED_DELETED: &str = "Unacknowledged message was deleted";
 
+/// The bytes of a bad NAK that are quoted, which makes up to four of each.
+const MAX_SHOWN_BYTES: usize = 256;
+
 /// The delivery that an ack subject identifies.
 #[derive(Clone, Copy, Default)]
 pub(super) struct AckTarget {
@@ -217,7 +220,9 @@ impl Consumer {
                 self.delay_redelivery(stream, delay, now);
                 return;
             }
-            let shown = parser::compat::quote::quote_bytes(argument);
+            let shown = parser::compat::quote::quote_bytes(
+                argument.get(..MAX_SHOWN_BYTES).unwrap_or(argument),
+            );
             self.warn(format!(
                 "JetStream consumer '{}' bad NAK delay value: {shown}",
                 self.label()

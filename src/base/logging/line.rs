@@ -9,10 +9,30 @@
 //! `{"time":"<RFC 3339>","level":"info","pid":<pid>,"msg":"<message>"}`, with what the line is
 //! about ([`About`]) in fields of its own.
 
+use std::borrow::Cow;
 use std::io::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use jiff::tz::TimeZone;
+
+/// The most bytes of a message or field that are logged. It has room for the longest subject of a
+/// client's default control line.
+const MAX_TEXT_BYTES: usize = 8 << 10;
+
+/// A text that may quote a peer, made fit for the log: cut to a bounded length, and with further
+/// lines indented, so that none passes for a line of the server.
+pub(crate) fn confined(text: &[u8]) -> Cow<'_, [u8]> {
+    let body = text.strip_suffix(b"\n").unwrap_or(text);
+    if body.len() <= MAX_TEXT_BYTES && !body.contains(&b'\n') {
+        return Cow::Borrowed(text);
+    }
+    let (kept, cut) = body.split_at(body.len().min(MAX_TEXT_BYTES));
+    let mut shown = String::from_utf8_lossy(kept).replace('\n', "\n\t");
+    if !cut.is_empty() {
+        shown = format!("{shown}... ({} more bytes)", cut.len());
+    }
+    Cow::Owned(shown.into_bytes())
+}
 
 /// How important a line is; also its three-letter label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +116,8 @@ impl About<'_> {
             ("stream", self.stream),
         ];
         for (name, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
-            let text = serde_json::Value::from(text);
+            let text = confined(text.as_bytes());
+            let text = serde_json::Value::from(String::from_utf8_lossy(&text));
             out.extend_from_slice(format!("\"{name}\":{text},").as_bytes());
         }
     }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::file::{RotatingFile, open_on_disk};
 use super::label::ConnectionLabel;
-use super::line::{About, Level, LineFormat};
+use super::line::{About, Level, LineFormat, confined};
 use super::rate_limit::StatementLimiter;
 use super::syslog::{Syslog, tag_of};
 use crate::base::process::errno::PathError;
@@ -321,6 +321,9 @@ impl Logger {
     }
 
     fn deliver(&self, level: Level, verbose: bool, about: &About<'_>, message: &[u8]) {
+        // Traces have a limit of their own, and no peer causes a fatal line twice.
+        let shown = (!matches!(level, Level::Trace | Level::Fatal)).then(|| confined(message));
+        let message = shown.as_deref().unwrap_or(message);
         if let Some(sink) = &self.custom {
             return sink(level, &String::from_utf8_lossy(message));
         }

@@ -3,14 +3,17 @@
 //!
 //! Invariant: every warning is either logged or counted in a later summary.
 
+use crate::base::logging::line::confined;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// How many warnings of one kind are logged in a period.
 const MAX_LOGGED: u64 = 25;
 const PERIOD: Duration = Duration::from_secs(10);
-/// Warnings of further kinds are all logged.
+/// A tenant's text can make up any number of kinds. Beyond so many, only the server's opening words
+/// tell warnings apart, and beyond twice as many nothing does.
 const MAX_KINDS: usize = 64;
+const MAX_KIND_CHARS: usize = 256;
 
 /// The warnings of the current period.
 #[derive(Default)]
@@ -23,21 +26,30 @@ pub(super) struct Warnings {
 /// A text without its numbers, and without what stands in quotes or brackets.
 fn kind_of(text: &str) -> String {
     let outside = text.split(['\'', '"', '[', ']']).step_by(2);
-    outside.flat_map(str::chars).filter(|letter| !letter.is_ascii_digit()).collect()
+    outside
+        .flat_map(str::chars)
+        .filter(|letter| !letter.is_ascii_digit())
+        .take(MAX_KIND_CHARS)
+        .collect()
 }
 
 impl Warnings {
     /// Counts a warning. Returns whether it is to be logged.
     pub fn admit(&mut self, text: &str, now: Instant) -> bool {
-        let kind = kind_of(text);
+        let mut kind = kind_of(text);
         if self.kinds.len() >= MAX_KINDS && !self.kinds.contains_key(&kind) {
-            return true;
+            kind = kind_of(text.split(['\'', '"', '[', ':']).next().unwrap_or_default());
+        }
+        if self.kinds.len() >= 2 * MAX_KINDS && !self.kinds.contains_key(&kind) {
+            kind.clear();
         }
         self.ends.get_or_insert(now + PERIOD);
         let (count, example) = self.kinds.entry(kind).or_default();
         *count += 1;
         if *count > MAX_LOGGED {
-            example.get_or_insert_with(|| text.to_owned());
+            example.get_or_insert_with(|| {
+                String::from_utf8_lossy(&confined(text.as_bytes())).into_owned()
+            });
         }
         *count <= MAX_LOGGED
     }
@@ -70,5 +82,13 @@ mod tests {
         let summaries: Vec<_> = warnings.take_summaries().collect();
         assert!(matches!(&summaries[..], [it] if it.starts_with("75 ") && it.ends_with(&text(25))));
         assert!(warnings.deadline().is_none() && warnings.admit(&text(0), now));
+    }
+
+    #[test]
+    fn made_up_kinds_are_summed_up_too() {
+        let (mut warnings, now) = (Warnings::default(), Instant::now());
+        let text = |n| format!("JetStream consumer 'A > S > c'{}' has failed", "x".repeat(n));
+        assert_eq!((1..200).filter(|n| warnings.admit(&text(*n), now)).count(), MAX_KINDS + 25);
+        assert!(warnings.admit("The disk is full", now));
     }
 }
