@@ -40,6 +40,10 @@ const NEXT_PURGE: &str = "purge";
 /// The payloads of one firing; the other schedules stay due. Small schedules can all copy one large
 /// message.
 const MAX_FIRED_BYTES: usize = 8 << 20;
+/// What each byte of a schedule's header counts as beyond [`USUAL_HEADER_BYTES`]: parsing is slower
+/// than copying, and the published message lacks those fields.
+const COST_OF_PARSING: usize = 16;
+const USUAL_HEADER_BYTES: usize = 256;
 
 /// Why the contents of `sched.db` cannot be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -277,6 +281,8 @@ impl Schedules {
 
             // A schedule that cannot be read now stays due.
             let Ok(stored) = read_schedule(sequence, source) else { continue };
+            let parsed = stored.as_ref().map_or(0, |(schedule, _)| schedule.header().len());
+            bytes += parsed.saturating_sub(USUAL_HEADER_BYTES) * COST_OF_PARSING;
             match stored.and_then(|stored| scheduled_message(sequence, at, now, stored)) {
                 Some(message) => {
                     bytes += message.header.len() + message.payload.len();

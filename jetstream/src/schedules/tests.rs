@@ -216,3 +216,15 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn stored_schedules_with_long_patterns_fire_in_parts() {
+    let (mut schedules, mut messages) = Default::default();
+    let seconds = "*,".repeat(30_000);
+    let fields = format!("Nats-Schedule: {seconds}* * * * * *\r\nNats-Schedule-Target: out");
+    for n in 1..=12 {
+        store(&mut schedules, &mut messages, 10, (n, format!("in.{n}").as_str(), fields.as_str()));
+    }
+    assert_eq!(schedules.fire(at(11), &mut messages).len(), 9);
+    assert_eq!(schedules.fire(at(12), &mut messages).len(), 3);
+}

@@ -16,6 +16,9 @@ use sublist::subject::{Tokenized, is_valid_publish_subject};
 const MAX_FILE_RECORD: u64 = 32 << 20;
 /// The longest header block.
 pub(super) const MAX_HEADER_LEN: usize = 0xffff;
+/// The longest pattern of a schedule, which is parsed at each firing. One that lists every value of
+/// every field has half of that.
+const MAX_PATTERN_BYTES: usize = 1_024;
 /// The value of `Nats-Schedule-Next` that ends a schedule.
 pub(super) const PURGE: &[u8] = b"purge";
 
@@ -153,6 +156,9 @@ fn check_pattern(
 ) -> Result<Scheduling, ApiError> {
     if !config.allow_msg_schedules && is_schedule(header) {
         return Err(ErrorKind::MessageSchedulesDisabled.into());
+    }
+    if fields.schedule.is_some_and(|pattern| pattern.len() > MAX_PATTERN_BYTES) {
+        return Err(ErrorKind::MessageSchedulesPatternInvalid.into());
     }
     match next_firing(header, now, now) {
         Ok(None) => return Ok(Scheduling::None),

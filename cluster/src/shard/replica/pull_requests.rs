@@ -66,7 +66,7 @@ pub(crate) fn pass_on(id: ConsumerId, cx: &mut ClusterContext<'_>) {
 pub(super) struct StrandedPulls {
     /// The requests that were open at the last look.
     open: Vec<OpenPull>,
-    /// At most [`MAX_KEPT`], each with the time at which it was missed.
+    /// As many as fit into a list, each with the time at which it was missed.
     stranded: Vec<(Time, OpenPull)>,
 }
 
@@ -93,8 +93,7 @@ impl StrandedPulls {
         let open: BTreeSet<&Bytes> = self.open.iter().map(|it| &it.reply).collect();
         let gone = earlier.into_iter().filter(|it| !open.contains(&it.reply));
         let stranded = gone.filter(|it| !cx.out.has_interest(account, &it.reply));
-        let room = MAX_KEPT - self.stranded.len();
-        self.stranded.extend(stranded.take(room).map(|it| (cx.time, it)));
+        keep_one_list(&mut self.stranded, stranded.map(|it| (cx.time, it)));
     }
 
     /// The requests for the next leader to end. Without a broken route, their clients have left.
@@ -103,6 +102,18 @@ impl StrandedPulls {
             return Vec::new();
         }
         self.stranded.iter().map(|(_, it)| it.clone()).collect()
+    }
+}
+
+/// Adds requests to `kept` as long as [`send`] would send them.
+fn keep_one_list(kept: &mut Vec<(Time, OpenPull)>, more: impl Iterator<Item = (Time, OpenPull)>) {
+    let mut bytes: usize = kept.iter().map(|(_, it)| it.reply.len()).sum();
+    for (at, request) in more {
+        if kept.len() >= MAX_KEPT || bytes >= MAX_LIST_BYTES {
+            break;
+        }
+        bytes += request.reply.len();
+        kept.push((at, request));
     }
 }
 
@@ -250,5 +261,15 @@ mod tests {
         assert_eq!(decode(b"", b"\xff a"), None);
         let long = format!("G{}", " r".repeat(MAX_KEPT + 1));
         assert_eq!(decode(b"", long.as_bytes()).map(|(_, replies)| replies.len()), Some(MAX_KEPT));
+    }
+
+    #[test]
+    fn stranded_requests_are_bounded_by_number_and_by_bytes() {
+        for (len, expected) in [(1, MAX_KEPT), (4_096, 64)] {
+            let request = OpenPull { reply: Bytes::from(vec![b'r'; len]), wanted: None };
+            let mut kept = Vec::new();
+            keep_one_list(&mut kept, std::iter::repeat((Time::ZERO, request)));
+            assert_eq!(kept.len(), expected);
+        }
     }
 }

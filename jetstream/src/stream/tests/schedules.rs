@@ -15,6 +15,7 @@ fn schedule_headers_are_checked_in_order() {
     let mut bench = Bench::new(scheduled());
     let at = (SCHEDULE, "@every 1h");
     let to = (TARGET, "t.a");
+    let long = "*,".repeat(600) + "* * * * * *";
     for (fields, err_code) in [
         (&[("Nats-Schedule-Time-Zone", "Nowhere/Land"), (SCHEDULE, "x")][..], 10223),
         (&[("Nats-Schedule-Time-Zone", ""), (SCHEDULE, "x")], 10223),
@@ -23,6 +24,7 @@ fn schedule_headers_are_checked_in_order() {
         (&[at, ("Nats-Schedule-TTL", "x"), ("Nats-Schedule-Rollup", "all")], 10191),
         (&[at, ("Nats-Schedule-TTL", "1s"), ("Nats-Schedule-Rollup", "all")], 10192),
         (&[at, ("Nats-Schedule-TTL", "1s")], 10166),
+        (&[(SCHEDULE, long.as_str()), to], 10189),
         (&[at], 10190),
         (&[at, (TARGET, "t.*")], 10190),
         (&[at, (TARGET, "s.a")], 10190),
