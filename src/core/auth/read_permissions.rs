@@ -371,6 +371,14 @@ struct Source {
     subject_transforms: Option<Vec<Transform>>,
     /// An existing consumer, whose filters count in place of these.
     consumer: Option<IgnoredAny>,
+    external: Option<External>,
+    #[serde(flatten)]
+    other: OtherKeys,
+}
+
+#[derive(Deserialize)]
+struct External {
+    deliver: Option<String>,
     #[serde(flatten)]
     other: OtherKeys,
 }
@@ -390,6 +398,14 @@ impl StreamRequest {
         let mut subjects = Vec::new();
         for source in self.mirror.into_iter().chain(self.sources.into_iter().flatten()) {
             source.other.check()?;
+            if let Some(external) = source.external {
+                external.other.check()?;
+                // The server appends further tokens.
+                let prefix = external.deliver.unwrap_or_default() + ".";
+                if api_call(prefix.as_bytes()).is_some() || prefix.starts_with("_GR_.") {
+                    return Err(INTO_THE_API.to_owned());
+                }
+            }
             let mut filters = Vec::new();
             for transform in source.subject_transforms.into_iter().flatten() {
                 transform.other.check()?;
@@ -488,6 +504,9 @@ mod tests {
             (true, STREAM, r#"{"sources":[{"name":"A","subject_transforms":[{"src":"ok.a","dest":"x"}]}]}"#),
             (false, STREAM, r#"{"sources":[{"name":"A","subject_transforms":[{"dest":"ok.a"}]}]}"#),
             (false, STREAM, r#"{"mirror":{"name":"A"}}"#),
+            (true, STREAM, r#"{"mirror":{"filter_subject":"ok.a","external":{"api":"$JS.hub.API","deliver":""}}}"#),
+            (false, STREAM, r#"{"mirror":{"filter_subject":"ok.a","external":{"deliver":"$JS.API.CONSUMER.CREATE"}}}"#),
+            (false, STREAM, r#"{"mirror":{"filter_subject":"ok.a","external":{"Deliver":"$JS.hub.API"}}}"#),
             (false, STREAM, r#"{"mirror":{"name":"A","filter_subject":"ok.a","consumer":{}}}"#),
             (false, STREAM, r#"{"subjects":["no"],"republish":{"dest":"ok.a"}}"#),
             (false, STREAM, r#"{"subjects":["ok.a"],"subject_transform":{"dest":"ok.a"}}"#),

@@ -195,6 +195,25 @@ impl Link {
             .map_or_else(|| subject.clone(), Bytes::from)
     }
 
+    /// Whether the consumer that was asked for can deliver this subject. Whoever answers the request
+    /// names the deliver subject, and could name that of another user's consumer.
+    pub(super) fn expects(&self, subject: &[u8]) -> bool {
+        let source = &self.source;
+        let is_unfiltered =
+            source.filter_subject.is_empty() && source.subject_transforms.is_empty();
+        // A provided consumer has filters of its own.
+        if is_unfiltered || source.consumer.is_some() {
+            return true;
+        }
+
+        let tokenized = Tokenized::new(subject);
+        let takes = |filter: &str| tokenized.is_subset_of(filter.as_bytes());
+        takes(&source.filter_subject)
+|| source.subject_transforms.iter().any(|it| it.source.is_empty() || takes(&it.source))
+// Stores differ in which filters match such a subject.
+|| !is_valid_literal_subject(subject)
+    }
+
     /// Waits for the next attempt; `jitter` is shorter than [`JITTER`].
     pub(super) fn wait(&mut self, jitter: Duration, now: Timestamp) {
         let since = self.last_request.map(|last| now.saturating_since(last));

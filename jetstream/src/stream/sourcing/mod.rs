@@ -328,6 +328,15 @@ impl Stream {
             self.control(number, &message, now);
             return;
         }
+        if !link.expects(&message.subject) {
+            // It counts as lost, so it is never acknowledged.
+            let origin = crate::quote::quote(&link.source.name);
+            self.warn(format!(
+                "JetStream stream '{} > {}' ignores a message of {origin} outside its filters",
+                self.context.account, self.config.name
+            ));
+            return;
+        }
         match link.kind {
             Kind::Mirror => self.mirror_delivered(number, message, now),
             Kind::Source => self.source_delivered(number, message, now),

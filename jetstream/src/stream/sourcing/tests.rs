@@ -636,13 +636,25 @@ fn sourced_subjects_are_transformed() {
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 0);
     deliver(&mut bench, on, "foo.a", 1, 1, &[]);
-    deliver(&mut bench, on, "other", 2, 2, &[]);
     assert_eq!(bench.load(1).subject(), b"bar.a");
     assert_eq!(
         bench.header_of(1),
         "NATS/1.0\r\nNats-Stream-Source: O 1 foo.* bar.$1 foo.a\r\n\r\n"
     );
-    assert_eq!(bench.load(2).subject(), b"other");
+}
+
+#[test]
+fn messages_outside_the_filters_are_not_stored() {
+    for source in [filtered("O", "a.*"), transformed("O", "a.*", "a.$1")] {
+        for config in [mirror(source.clone()), sourcing(vec![source])] {
+            let mut bench = Bench::new(config);
+            let requested = request(&mut bench);
+            let on = connect(&mut bench, &requested, 0);
+            deliver(&mut bench, on, "secret", 1, 1, &[]);
+            deliver(&mut bench, on, "a.b", 1, 1, &[]);
+            assert_eq!(bench.load(1).subject(), b"a.b");
+        }
+    }
 }
 
 #[test]
