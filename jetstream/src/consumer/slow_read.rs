@@ -4,7 +4,7 @@
 use super::subject_order::IndexState;
 use super::{Consumer, Turn};
 use crate::store::filter::SubjectFilter;
-use crate::store::read_budget::{ALLOWANCE, quickly};
+use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{Lookup, Search, Store};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -26,7 +26,8 @@ pub(super) enum Reading {
     Quick,
     /// The last one gave up, and the driver has not taken it yet.
     Wanted(Box<SlowRead>),
-    /// A job has loaded what it needs. It does not give up again, even if that was evicted since.
+    /// A job has loaded what it needs. It does not give up again, even if that was evicted since,
+    /// unless a costly filter has far to search.
     Prepared,
     /// A lookup, a count or the indexing has just failed. The next tick sets the time of the retry.
     Failed,
@@ -102,7 +103,15 @@ impl Reading {
     ) -> Option<T> {
         if !matches!(self, Reading::Quick) {
             *self = Reading::Quick;
-            return Some(read(store));
+            if filter.cost() <= MAX_COST_OF_SHORT_READ {
+                return Some(read(store));
+            }
+            // The message that the job has found may be gone, or the filter may have changed.
+            let found = briefly(store, read);
+            if found.is_none() {
+                *self = Reading::Wanted(Box::new(SlowRead { filter: filter.clone(), start }));
+            }
+            return found;
         }
         let is_fresh = *allowance == ALLOWANCE;
         let found = quickly(store, allowance, read);
