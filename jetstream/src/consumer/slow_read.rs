@@ -4,7 +4,7 @@
 use super::subject_order::IndexState;
 use super::{Consumer, Turn};
 use crate::store::filter::SubjectFilter;
-use crate::store::read_budget::{ALLOWANCE, quickly};
+use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{Lookup, Search, Store};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -13,6 +13,8 @@ use std::time::Duration;
 /// The bytes of blocks after which one call stops searching for messages that match its filter. It
 /// is less than [`ALLOWANCE`], so that a search of loaded blocks pauses before it gives up.
 pub(super) const MAX_SEARCHED_PER_TURN: u64 = 2 << 20;
+/// The highest [`SubjectFilter::cost`] with which a search is a short job.
+const MAX_COST_OF_SHORT_READ: usize = 2;
 /// How long a consumer waits after it could not read its stream.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -24,7 +26,8 @@ pub(super) enum Reading {
     Quick,
     /// The last one gave up, and the driver has not taken it yet.
     Wanted(Box<SlowRead>),
-    /// A job has loaded what it needs. It does not give up again, even if that was evicted since.
+    /// A job has loaded what it needs. It does not give up again, even if that was evicted since,
+    /// unless a costly filter has far to search.
     Prepared,
     /// A lookup, a count or the indexing has just failed. The next tick sets the time of the retry.
     Failed,
@@ -42,6 +45,11 @@ pub struct SlowRead {
 }
 
 impl SlowRead {
+    /// Whether its filter makes the search too long for a short job.
+    pub(crate) fn is_long(&self) -> bool {
+        self.filter.cost() > MAX_COST_OF_SHORT_READ
+    }
+
     /// Searches, in files for a block or two. Returns a sequence before which nothing matches;
     /// `None` after an error.
     pub fn run(&self, store: &mut dyn Store) -> Option<StreamSequence> {
@@ -95,7 +103,15 @@ impl Reading {
     ) -> Option<T> {
         if !matches!(self, Reading::Quick) {
             *self = Reading::Quick;
-            return Some(read(store));
+            if filter.cost() <= MAX_COST_OF_SHORT_READ {
+                return Some(read(store));
+            }
+            // The message that the job has found may be gone, or the filter may have changed.
+            let found = briefly(store, read);
+            if found.is_none() {
+                *self = Reading::Wanted(Box::new(SlowRead { filter: filter.clone(), start }));
+            }
+            return found;
         }
         let is_fresh = *allowance == ALLOWANCE;
         let found = quickly(store, allowance, read);

@@ -5,11 +5,12 @@ use super::delivery::load_known;
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use super::{Consumer, Turn};
 use crate::store::Store;
+use crate::store::filter::BYTES_OF_A_MATCH;
 use crate::store::read_budget::quickly;
 use crate::types::StreamSequence;
 use crate::util::work_counter;
 use std::ops::Bound::{Excluded, Included, Unbounded};
-use sublist::subject;
+use sublist::subject::Tokenized;
 
 /// How what was purged relates to what the consumer delivers.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,6 +46,12 @@ impl Consumer {
     /// Whether messages of that subject are for this consumer.
     pub fn takes(&self, subject: &[u8]) -> bool {
         self.filter.matches(subject)
+    }
+
+    /// What matching that subject costs, in ordinary matches.
+    #[inline]
+    pub(crate) fn cost_of_match(&self, subject: &[u8]) -> usize {
+        self.filter.cost() + subject.len() / BYTES_OF_A_MATCH
     }
 
     /// Whether it has unacknowledged deliveries or a skip list. After a filter change, these may be
@@ -144,17 +151,17 @@ impl Consumer {
 
     /// How much of what the consumer delivers is part of `purged`.
     fn share_of(&self, purged: &str) -> Purged {
-        let purged = purged.as_bytes();
         let mut filters = self.config().filters().map(str::as_bytes).peekable();
         if filters.peek().is_none() {
             return Purged::Some;
         }
+        let purged = Tokenized::new(purged.as_bytes());
         let mut all = true;
         let mut some = false;
         for filter in filters {
-            let is_part = subject::is_subset_match(filter, purged);
+            let is_part = purged.covers(filter);
             all &= is_part;
-            some |= is_part || subject::subjects_overlap(filter, purged);
+            some |= is_part || purged.overlaps(filter);
         }
         match (all, some) {
             (true, _) => Purged::All,

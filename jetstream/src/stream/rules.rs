@@ -10,12 +10,15 @@ use crate::quote::quote;
 use crate::schedules::{InvalidSchedule, is_schedule, next_firing};
 use crate::types::MessageTtl;
 use crate::util::time::Timestamp;
-use sublist::subject::{is_valid_publish_subject, subjects_collide};
+use sublist::subject::{Tokenized, is_valid_publish_subject};
 
 /// The longest record a file can hold.
 const MAX_FILE_RECORD: u64 = 32 << 20;
 /// The longest header block.
 pub(super) const MAX_HEADER_LEN: usize = 0xffff;
+/// The longest pattern of a schedule, which is parsed at each firing. One that lists every value of
+/// every field has half of that.
+const MAX_PATTERN_BYTES: usize = 1_024;
 /// The value of `Nats-Schedule-Next` that ends a schedule.
 pub(super) const PURGE: &[u8] = b"purge";
 
@@ -154,6 +157,9 @@ fn check_pattern(
     if !config.allow_msg_schedules && is_schedule(header) {
         return Err(ErrorKind::MessageSchedulesDisabled.into());
     }
+    if fields.schedule.is_some_and(|pattern| pattern.len() > MAX_PATTERN_BYTES) {
+        return Err(ErrorKind::MessageSchedulesPatternInvalid.into());
+    }
     match next_firing(header, now, now) {
         Ok(None) => return Ok(Scheduling::None),
         Ok(Some(_)) => {}
@@ -188,8 +194,11 @@ fn check_pattern(
     }
 
     let covered = |subject: &[u8]| {
-        subject.len() <= super::config::MAX_COMPARED_SUBJECT_BYTES
-            && config.subjects.iter().any(|own| subjects_collide(own.as_bytes(), subject))
+        if subject.len() > super::config::MAX_COMPARED_SUBJECT_BYTES {
+            return false;
+        }
+        let subject = Tokenized::new(subject);
+        config.subjects.iter().any(|own| subject.collides_with(own.as_bytes()))
     };
     if !covered(target) {
         return Err(ErrorKind::MessageSchedulesTargetInvalid.into());

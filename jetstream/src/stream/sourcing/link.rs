@@ -13,6 +13,7 @@ use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 use std::time::Duration;
+use sublist::subject::{Tokenized, is_valid_literal_subject};
 use sublist::transform::SubjectTransform;
 
 /// How long the reply to a request for a consumer may take. The next attempt follows at once.
@@ -185,10 +186,35 @@ impl Link {
 
     /// The subject under which a message of the origin is stored.
     pub(super) fn transformed(&self, subject: &Bytes, mut random: impl FnMut() -> u32) -> Bytes {
+        // Only the transform from `>` to `>` takes an invalid subject, and it changes nothing.
+        if self.transforms.is_empty() || !is_valid_literal_subject(subject) {
+            return subject.clone();
+        }
+        let tokenized = Tokenized::new(subject);
         self.transforms
             .iter()
+            .filter(|transform| tokenized.is_subset_of(transform.source()))
             .find_map(|transform| transform.match_subject(subject, &mut random).ok())
             .map_or_else(|| subject.clone(), Bytes::from)
+    }
+
+    /// Whether the consumer that was asked for can deliver this subject. Whoever answers the request
+    /// names the deliver subject, and could name that of another user's consumer.
+    pub(super) fn expects(&self, subject: &[u8]) -> bool {
+        let source = &self.source;
+        let is_unfiltered =
+            source.filter_subject.is_empty() && source.subject_transforms.is_empty();
+        // A provided consumer has filters of its own.
+        if is_unfiltered || source.consumer.is_some() {
+            return true;
+        }
+
+        let tokenized = Tokenized::new(subject);
+        let takes = |filter: &str| tokenized.is_subset_of(filter.as_bytes());
+        takes(&source.filter_subject)
+|| source.subject_transforms.iter().any(|it| it.source.is_empty() || takes(&it.source))
+// Stores differ in which filters match such a subject.
+|| !is_valid_literal_subject(subject)
     }
 
     /// Waits for the next attempt; `jitter` is shorter than [`JITTER`].

@@ -1,0 +1,143 @@
+//! Large requests against large states: their costs must add up, not multiply.
+
+use super::*;
+use serde_json::json;
+
+/// The purge's long token was once scanned twice for each filter: billions of bytes here.
+#[test]
+fn a_purge_with_a_long_token_reaches_consumers_with_many_filters_in_turns() {
+    let mut bench = Bench::new();
+    turn_budget::sized(&mut bench, "s", "", 1, 1);
+    let filters: Vec<String> = (0..10_000).map(|n| format!("*.{n}")).collect();
+    let filters = format!(r#","filter_subjects":{}"#, json!(filters));
+    for name in ["a", "b", "c"] {
+        assert_eq!(code(&bench.consumer("s", name, &filters)), 0);
+    }
+    for filter in ["x".repeat(60_000) + ".0", "s.".to_owned() + &"x".repeat(60_000)] {
+        let purged = bench.api("STREAM.PURGE.s", &json!({ "filter": filter }).to_string());
+        assert_eq!(purged["purged"], 0);
+        assert_eq!(bench.api("CONSUMER.INFO.s.a", "")["num_pending"], 1);
+    }
+}
+
+/// The origin's subjects were once collected for each of its sources.
+#[test]
+fn an_origin_with_many_sources_is_compared_with_a_prefix_once() {
+    let mut bench = Bench::new();
+    let subjects: Vec<String> = (0..1_000).map(|n| format!("o.{n}.>")).collect();
+    assert_eq!(code(&bench.create("O", &format!(r#","subjects":{}"#, json!(subjects)))), 0);
+    let source = |n| json!({ "name": "O", "filter_subject": format!("o.{n}.a") });
+    let mut sources: Vec<Value> = (0..101).map(source).collect();
+    sources.push(json!({ "name": "X", "external": { "api": "api", "deliver": "to" } }));
+    assert_eq!(code(&bench.create("S", &format!(r#","sources":{}"#, json!(sources)))), 0);
+}
+
+/// All mixes of `s` and `*` in so many tokens, each followed by `tail` and a token of its own.
+fn mixes(tokens: usize, tail: &str) -> Vec<String> {
+    let mix = |n: usize| -> String {
+        (0..tokens).map(|bit| if (n >> bit) & 1 == 1 { "*." } else { "s." }).collect()
+    };
+    (0..1_usize << tokens).map(|n| format!("{}{tail}z{n}", mix(n))).collect()
+}
+
+/// The header of the last reply to a direct get.
+fn direct_status(bench: &mut Bench, body: &Value) -> String {
+    bench.longest_turn("$JS.API.DIRECT.GET.s", "", &body.to_string());
+    String::from_utf8_lossy(&bench.world.sent.last().expect("a reply").2).into_owned()
+}
+
+#[test]
+fn every_filter_of_a_request_has_the_same_limits() {
+    let mut bench = Bench::new();
+    turn_budget::sized(&mut bench, "s", "", 1, 1);
+    let mut lists = vec![mixes(10, ""), (0..10_001).map(|n| format!("s.{n}")).collect()];
+    let mut gets = vec![json!({ "seq": 1, "unknown": "x".repeat(600_000) })];
+    for filter in ["x".repeat(70_000), "*.".repeat(1_024) + "z"] {
+        for (call, field) in [
+            ("STREAM.PURGE.s", "filter"),
+            ("STREAM.INFO.s", "subjects_filter"),
+            ("STREAM.MSG.GET.s", "last_by_subj"),
+            ("STREAM.MSG.GET.s", "next_by_subj"),
+        ] {
+            let reply = bench.api(call, &json!({ field: filter }).to_string());
+            assert_eq!(code(&reply), 10003, "{call} {field}");
+        }
+        gets.extend([json!({ "last_by_subj": filter }), json!({ "next_by_subj": filter })]);
+        lists.push(vec![filter]);
+    }
+    for list in lists {
+        let filters = format!(r#","filter_subjects":{}"#, json!(list));
+        assert_eq!(code(&bench.consumer("s", "c", &filters)), 10052);
+        gets.push(json!({ "multi_last": list }));
+    }
+    for get in gets {
+        assert!(direct_status(&mut bench, &get).contains("408 Request Too Large"));
+    }
+}
+
+/// Forty consumers with long filters once took 750 MB of an account that may store 64.
+#[test]
+fn the_consumers_of_a_limited_account_have_a_total_weight() {
+    let limits = AccountLimits { max_consumers: 100, ..AccountLimits::UNLIMITED };
+    let deep: Vec<String> = (0..9).map(|n| format!("s.{n}{}", ".a".repeat(30_000))).collect();
+    for filters in [deep, mixes(4, &"*.".repeat(1_000))] {
+        let mut bench =
+            Bench::with(Arc::new(SimDisk::new(1)), settings(), &[("$G", tiers(limits))]);
+        turn_budget::sized(&mut bench, "s", "", 0, 1);
+        let mut create = |name: usize, filter: &str| {
+            let filter = format!(r#","filter_subject":"{filter}""#);
+            code(&bench.consumer("s", &format!("c{name}"), &filter))
+        };
+        for (name, filter) in filters.iter().enumerate().take(8) {
+            assert_eq!(create(name, filter), 0);
+        }
+        assert_eq!(create(8, &filters[8]), 10012);
+        assert_eq!(create(8, "s.*"), 0, "a light one");
+        assert_eq!(create(8, &filters[8]), 10012, "its update");
+        assert_eq!(create(0, &filters[8]), 0, "an update replaces its former weight");
+    }
+}
+
+/// The allowance of a turn once counted subjects, whatever it cost to match one.
+#[test]
+fn searches_with_costly_filters_or_among_long_subjects_leave_the_turn() {
+    let long = "s.".repeat(1_000) + "z";
+    let cases = [
+        ("a".to_owned(), json!({ "multi_last": mixes(8, "") })),
+        ("a".to_owned(), json!({ "next_by_subj": "*.".to_owned() + &"x".repeat(60_000) })),
+        ("a".to_owned(), json!({ "last_by_subj": "*.".to_owned() + &"x".repeat(60_000) })),
+        (long.repeat(2), json!({ "multi_last": ["*.*.x"] })),
+    ];
+    for storage in ["memory", "file"] {
+        for (tail, get) in &cases {
+            let mut bench = Bench::with(
+                Arc::new(SimDisk::new(1)),
+                Settings::new("/js", 1 << 30, 1 << 30),
+                &[("$G", tiers(AccountLimits::UNLIMITED))],
+            );
+            turn_budget::sized(&mut bench, "s", &format!(r#","storage":"{storage}""#), 0, 1);
+            for number in 0..900 {
+                bench.publish_in("$G", &format!("s.{number}.{tail}"), "", "", "");
+            }
+            bench.settle();
+
+            bench.publish_in("$G", "$JS.API.DIRECT.GET.s", "got", "", get.to_string());
+            assert!(bench.engine.has_jobs(), "{storage}: {:.40}", get.to_string());
+            bench.settle();
+            assert!(direct_status(&mut bench, get).contains("404"));
+        }
+    }
+}
+
+#[test]
+fn consumers_that_are_counted_by_several_jobs_all_get_their_count() {
+    let mut bench = Bench::new();
+    turn_budget::sized(&mut bench, "s", "", 2_000, 40);
+    for n in 0..40 {
+        bench.consumer("s", &format!("c{n}"), &format!(r#","filter_subject":"*.{n}""#));
+    }
+    assert_eq!(bench.api("STREAM.PURGE.s", r#"{"keep":1200}"#)["purged"], 800);
+    for n in 0..40 {
+        assert_eq!(bench.api(&format!("CONSUMER.INFO.s.c{n}"), "")["num_pending"], 30);
+    }
+}
