@@ -72,6 +72,7 @@ pub(crate) fn lend(place: &mut Box<dyn Store>) -> Arc<StoreLease> {
         state: place.fast_state(),
         durable: place.durable_sequence(),
         lost: place.lost(),
+        unreadable: place.unreadable(),
         meter: ReadMeter::default(),
         store: lease.clone(),
     };
@@ -93,6 +94,7 @@ struct LeasedStore {
     state: StreamState,
     durable: StreamSequence,
     lost: Option<(StreamSequence, StreamSequence)>,
+    unreadable: Option<StreamSequence>,
     /// Nothing is charged to it: reads wait for the store.
     meter: ReadMeter,
     store: Arc<StoreLease>,
@@ -183,6 +185,10 @@ impl Store for LeasedStore {
 
     fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
         self.lost
+    }
+
+    fn unreadable(&self) -> Option<StreamSequence> {
+        self.unreadable
     }
 
     fn set_replicated(&mut self, is_replica: bool) {

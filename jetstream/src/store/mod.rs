@@ -578,6 +578,12 @@ pub trait Store: Send {
         None
     }
 
+    /// The first message of the block that the disk has last refused to read, until
+    /// [`Store::scrub`] has read that block or it has no messages.
+    fn unreadable(&self) -> Option<StreamSequence> {
+        None
+    }
+
     /// Counts the messages as lost that `state` has and this replica has removed.
     fn mark_missing(&mut self, _state: &ReplicatedState) {}
 

@@ -234,6 +234,9 @@ impl Check<'_> {
         if let Some(error) = replica.failure() {
             return Some(self.write_error(id, "stream", error));
         }
+        if replica.cannot_read() {
+            return Some("stream cannot read some of its messages".to_owned());
+        }
         if let Some((first, last)) = engine.stream(local).and_then(|stream| stream.lost()) {
             return Some(format!(
                 "stream awaits the repair of messages between {first} and {last}"

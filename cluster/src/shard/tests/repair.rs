@@ -5,7 +5,7 @@ use jetstream::disk::Disk;
 use serde_json::Value;
 use std::path::Path;
 
-const BLOCK: &str = "/js/A/streams/S/msgs/1.blk";
+pub(crate) const BLOCK: &str = "/js/A/streams/S/msgs/1.blk";
 
 pub(crate) fn payloads() -> Vec<String> {
     (0..20).map(|n| format!("payload {n:02}")).collect()

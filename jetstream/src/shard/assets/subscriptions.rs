@@ -99,7 +99,7 @@ impl Subscriptions {
     pub(crate) fn update_direct(&mut self, stream: &Stream, out: &mut dyn Host) {
         let config = stream.config();
         let status = stream.replica_status();
-        let serves = status.is_current && (stream.leads() || !status.is_new);
+        let serves = status.is_current && (stream.leads() || !status.avoids_gets);
         let own = config.allow_direct.then_some(self.stream.name.as_str());
         // The leader of a mirror waits until it has caught up with the origin.
         let origin = origin_of(config).filter(|_| !stream.leads());

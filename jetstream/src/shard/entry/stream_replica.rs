@@ -209,7 +209,8 @@ impl StreamEntry {
     pub fn set_replica_status(&mut self, replica_status: ReplicaStatus, cx: &mut ShardContext<'_>) {
         let before = self.stream.replica_status();
         self.stream.set_replica_status(replica_status);
-        if before.is_current != replica_status.is_current || before.is_new != replica_status.is_new
+        if before.is_current != replica_status.is_current
+            || before.avoids_gets != replica_status.avoids_gets
         {
             self.subscriptions.update_direct(&self.stream, cx.out);
         }

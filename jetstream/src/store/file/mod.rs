@@ -265,6 +265,8 @@ pub struct FileStore {
     blocks: VecDeque<Block>,
     subjects: SubjectTree<SubjectInfo>,
     lost: Lost,
+    /// The index of the block of [`Store::unreadable`](crate::store::Store::unreadable).
+    unreadable: Option<u32>,
     consumers: u64,
     sources: SourcePositions,
     /// The source positions have changed without a message to show it; the next sync writes them.
@@ -407,7 +409,10 @@ impl FileStore {
                     content.data
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
-                Err(error) => return Err(self.read_failed(disk_error("read", &path, &error))),
+                Err(error) => {
+                    self.unreadable = Some(block.index);
+                    return Err(self.read_failed(disk_error("read", &path, &error)));
+                }
             };
 
         match &mut block.loaded {

@@ -136,6 +136,7 @@ impl FileStore {
             cache: BlockCache::new(options.cache_bytes, options.cache_expire),
             meter: ReadMeter::default(),
             last_position: Default::default(),
+            unreadable: None,
             totals: Totals::default(),
             blocks: Default::default(),
             subjects: Default::default(),

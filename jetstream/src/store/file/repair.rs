@@ -304,7 +304,9 @@ impl FileStore {
         // Drop the cached copy: it says nothing about the bytes on disk.
         let was_loaded = block.is_loaded();
         block.unload();
+        let index = block.index;
         self.load_block(position)?;
+        self.unreadable.take_if(|unreadable| *unreadable == index);
         if let Some(block) = self.blocks.get_mut(position).filter(|_| !was_loaded) {
             block.unload();
         }

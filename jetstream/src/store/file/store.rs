@@ -291,6 +291,11 @@ impl Store for FileStore {
         self.lost_range().map(|(first, last)| (first.into(), last.into()))
     }
 
+    fn unreadable(&self) -> Option<StreamSequence> {
+        let block = self.blocks.get(self.position_of_block(self.unreadable?)?)?;
+        (!block.is_empty()).then_some(StreamSequence::new(block.first.seq))
+    }
+
     fn mark_missing(&mut self, state: &ReplicatedState) {
         self.declare_missing(state);
     }

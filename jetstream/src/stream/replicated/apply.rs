@@ -706,6 +706,11 @@ impl Stream {
         self.store.lost()
     }
 
+    /// See [`Store::unreadable`].
+    pub fn unreadable(&self) -> Option<StreamSequence> {
+        self.store.unreadable()
+    }
+
     /// Whether the store cannot read this message any more.
     pub fn is_lost(&mut self, sequence: StreamSequence) -> bool {
         matches!(self.store.load(sequence), Err(StoreError::CorruptMessage { .. }))

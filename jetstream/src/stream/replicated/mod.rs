@@ -150,8 +150,9 @@ pub struct ReplicaStatus {
     pub is_consistent: bool,
     /// The replica is up to date with its leader, so it answers direct gets.
     pub is_current: bool,
-    /// The replica has only just been created, so it leaves direct gets to its leader.
-    pub is_new: bool,
+    /// The replica has only just been created, or cannot read a block, so it answers direct gets
+    /// only if it leads.
+    pub avoids_gets: bool,
     /// This server runs all consumers assigned to the stream, so it can tell which messages none of
     /// them needs.
     pub knows_consumers: bool,
@@ -273,7 +274,7 @@ impl Stream {
         let alone = ReplicaStatus {
             is_consistent: true,
             is_current: true,
-            is_new: false,
+            avoids_gets: false,
             knows_consumers: true,
             lacks_space: false,
             age_rule: AgeRule::Remove,

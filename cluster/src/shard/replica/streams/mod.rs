@@ -11,6 +11,7 @@
 mod apply;
 pub(super) mod catchup;
 mod power_loss;
+mod read_failure;
 pub(crate) mod repair;
 
 use super::checks;
@@ -32,6 +33,7 @@ use jetstream::store::limits::Limits;
 use jetstream::stream::{Change, ReplicaStatus, Stream};
 use jetstream::types::StreamState;
 use power_loss::LossRecovery;
+use read_failure::ReadFailure;
 use std::collections::BTreeMap;
 
 /// How long a replica still counts as current: a busy follower is often an entry behind, and a
@@ -64,6 +66,7 @@ pub(crate) struct StreamReplica {
     failure: Option<String>,
     snapshot: PendingSnapshot,
     loss: LossRecovery,
+    read_failure: Option<ReadFailure>,
     /// The end of [`NEW_FOR`].
     new_until: Time,
 }
@@ -143,11 +146,13 @@ impl StreamReplica {
         }
     }
 
-    /// Whether a consumer's leader should leave this server: the replica has failed, catches up, has
-    /// a stalled disk, or has not been current for `limit`, counted from `since` at the earliest.
+    /// Whether a consumer's leader should leave this server: the replica has failed, cannot read,
+    /// catches up, has a stalled disk, or has not been current for `limit`, counted from `since` at
+    /// the earliest.
     pub(super) fn is_behind(&self, since: Time, limit: Time, cx: &ClusterContext<'_>) -> bool {
         let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
         self.failure.is_some()
+            || self.cannot_read()
             || (self.is_catching_up() && has_leader)
             || cx.groups.raft(self.id).is_some_and(|raft| raft.has_stalled_disk(cx.time))
             || self.progress.current_at.unwrap_or_default().max(since) + limit < cx.time
@@ -311,7 +316,11 @@ impl StreamReplica {
         self.repair_if_damaged(cx);
         self.follow_limits(is_settling, cx);
         self.update_status(cx);
-        self.progress.current_at.is_some() && self.is_up_to_date(cx) && !self.loss.is_pending()
+        self.check_reads(cx);
+        self.progress.current_at.is_some()
+            && self.is_up_to_date(cx)
+            && !self.loss.is_pending()
+            && self.read_failure.is_none()
     }
 
     /// Brings the limits in force in line with the configuration, where no client's update does.
@@ -407,12 +416,12 @@ impl StreamReplica {
         let is_online = |peer| cx.nodes.is_online(peer);
         let lacks_space =
             cx.work.full_servers.are_needed_by(cx.groups.peers(self.id), is_online, cx.time);
-        let is_new = cx.time < self.new_until;
+        let avoids_gets = cx.time < self.new_until || self.cannot_read();
         let age_rule = self.age_rule(is_current, cx);
         let replica_status = ReplicaStatus {
             is_consistent,
             is_current,
-            is_new,
+            avoids_gets,
             knows_consumers,
             lacks_space,
             age_rule,
@@ -558,6 +567,7 @@ mod tests {
             failure: None,
             snapshot: PendingSnapshot::default(),
             loss: LossRecovery::default(),
+            read_failure: None,
             new_until: Time::ZERO,
         };
         let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));

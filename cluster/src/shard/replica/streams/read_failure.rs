@@ -1,0 +1,178 @@
+//! A replica whose disk refuses to read a block. It still applies its log and counts towards the
+//! quorum, but leaves consumers, gets and catch-ups to the other replicas.
+//!
+//! No reader is left then to notice that the disk works again, so the replica itself retries the
+//! block.
+//!
+//! Invariant: a single failed read moves no leader.
+
+use super::StreamReplica;
+use crate::raft::Time;
+use crate::shard::ClusterContext;
+use crate::shard::replica::{checks, stream_drains};
+use jetstream::shard::Level;
+use jetstream::store::Store;
+use jetstream::stream::Stream;
+
+/// What each retry adds to the time until the next one, and the most that this becomes. A bad disk
+/// may take seconds to fail, during which the replica applies nothing.
+const RETRY_STEP: Time = Time::from_millis(1_500);
+const MAX_RETRY_INTERVAL: Time = Time::from_secs(20);
+/// A failure is lasting once this many retries have begun: all but the last of them have failed.
+const LASTING_AFTER: u32 = 3;
+/// The least and the most that a replica leads before it hands over. The time doubles with each
+/// hand-over, because the others may be unable to read too, and publishers need a leader.
+const MIN_TENURE: Time = Time::from_secs(1);
+const MAX_TENURE: Time = Time::from_secs(60);
+
+/// A failed read, until a retry succeeds.
+pub(super) struct ReadFailure {
+    retries: u32,
+    retry_due: Time,
+    /// How long after its election the replica hands over.
+    tenure: Time,
+    /// The time of the last election whose leadership it has handed over.
+    handed_over: Option<Time>,
+}
+
+impl StreamReplica {
+    /// Whether reading a block has failed for seconds.
+    pub(crate) fn cannot_read(&self) -> bool {
+        self.read_failure.as_ref().is_some_and(|it| it.retries >= LASTING_AFTER)
+    }
+
+    /// Retries the block that the store could not read, and hands over if the failure lasts.
+    pub(super) fn check_reads(&mut self, cx: &mut ClusterContext<'_>) {
+        let could_not_read = self.cannot_read();
+        self.retry_read(cx);
+        if self.cannot_read() != could_not_read {
+            let (level, state) = if could_not_read {
+                (Level::Info, "can read its messages again")
+            } else {
+                (Level::Warn, "cannot read some of its messages: other replicas take over")
+            };
+            cx.out.log(level, &format!("JetStream stream {} {state}", self.label()));
+        }
+
+        let elected_at = self.progress.elected_at;
+        if self.cannot_read()
+            && self.leads()
+            && let Some(failure) = &mut self.read_failure
+            && failure.handed_over != Some(elected_at)
+            && elected_at + failure.tenure <= cx.time
+            && let Some(successor) = checks::ready_successor(self.id, true, false, cx)
+        {
+            failure.handed_over = Some(elected_at);
+            failure.tenure = MAX_TENURE.min(failure.tenure * 2);
+            stream_drains::begin(self, Some(successor), cx);
+        }
+    }
+
+    fn retry_read(&mut self, cx: &mut ClusterContext<'_>) {
+        let Some(first) = cx.engine.stream(self.stream).and_then(Stream::unreadable) else {
+            self.read_failure = None;
+            return;
+        };
+        let failure = self.read_failure.get_or_insert(ReadFailure {
+            retries: 0,
+            retry_due: cx.time,
+            tenure: MIN_TENURE,
+            handed_over: None,
+        });
+        if cx.time < failure.retry_due {
+            return;
+        }
+
+        let retry = move |store: &mut dyn Store| {
+            // The store keeps the outcome.
+            let _ = store.scrub(first);
+            None
+        };
+        if cx.with_stream(self.stream, |it, cx| it.spawn_job(retry, cx)) == Some(true) {
+            failure.retries = failure.retries.saturating_add(1);
+            failure.retry_due = cx.time + MAX_RETRY_INTERVAL.min(RETRY_STEP * failure.retries);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::repair::{BLOCK, at_rest, payloads};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+
+    /// Server 0 leads `S` and `S.c`, and cannot read the stream's block.
+    fn with_unreadable_leader() -> TestCluster {
+        let mut cluster = at_rest(json!({ "allow_direct": true }));
+        cluster.add_consumer(json!({}));
+        cluster.make_leader("S", 0);
+        cluster.make_leader("S.c", 0);
+        cluster.discard_log(Some("S"));
+        // The block leaves the cache.
+        cluster.seconds(130);
+        cluster.disk(0).deny(BLOCK);
+        cluster
+    }
+
+    fn get(cluster: &mut TestCluster) {
+        cluster.ask(1, "$JS.API.STREAM.MSG.GET.S", r#"{"seq":1}"#);
+    }
+
+    fn elections(cluster: &TestCluster) -> usize {
+        cluster.log().matches("new stream leader").count()
+    }
+
+    /// The leader stayed, and was healthy, while its readers stood still beside two sound replicas.
+    #[test]
+    fn whichever_reader_meets_an_unreadable_block_the_other_replicas_take_over() {
+        for reader in ["consumer", "get", "catch-up", "scrub"] {
+            let mut cluster = with_unreadable_leader();
+            match reader {
+                "consumer" => assert!(cluster.fetch("c", 1).is_empty()),
+                "get" => get(&mut cluster),
+                "catch-up" => {
+                    cluster.wipe(2);
+                    cluster.start(2);
+                }
+                _ => cluster.seconds(400),
+            }
+            cluster.wait_until(reader, |cluster| {
+                cluster.health_problem(0).is_some_and(|it| it.contains("cannot read"))
+                    && cluster.elected("S").is_some_and(|leader| leader != 0)
+                    && cluster.health_problem(2).is_none()
+            });
+            let seen: Vec<_> = (0..20).flat_map(|_| cluster.consume("c", 20)).collect();
+            assert_eq!(seen, payloads(), "{reader}");
+            let subjects = cluster.subjects_of(0, false);
+            assert!(!subjects.iter().any(|it| it.contains("DIRECT.GET.S")), "{subjects:?}");
+
+            cluster.disk(0).end_outage();
+            cluster.wait_until("a retry", |cluster| cluster.health_problem(0).is_none());
+            assert_eq!(cluster.content("S"), payloads(), "{reader}");
+        }
+    }
+
+    #[test]
+    fn a_short_read_failure_moves_no_leader() {
+        let mut cluster = with_unreadable_leader();
+        let before = elections(&cluster);
+        get(&mut cluster);
+        cluster.seconds(1);
+        cluster.disk(0).end_outage();
+        cluster.seconds(10);
+        assert_eq!((elections(&cluster), cluster.health_problem(0)), (before, None));
+    }
+
+    #[test]
+    fn hand_overs_become_rare_if_no_replica_can_read() {
+        let mut cluster = with_unreadable_leader();
+        (1..3).for_each(|server| cluster.disk(server).deny(BLOCK));
+        let before = elections(&cluster);
+        for _ in 0..30 {
+            get(&mut cluster);
+            cluster.seconds(10);
+        }
+        let count = elections(&cluster) - before;
+        assert!((3..=30).contains(&count), "{count} elections");
+    }
+}
