@@ -14,6 +14,10 @@ const PULL_ADDED: u8 = 12;
 const PULL_REMOVED: u8 = 13;
 const RESET: u8 = 18;
 
+/// Our extension, behind the sequences of an acknowledgement, where the Go server does not look:
+/// the stream's leader may defer the removal of the message.
+const DEFERRABLE: u8 = 1;
+
 /// Reads an entry of the log.
 ///
 /// # Errors
@@ -52,11 +56,26 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
     })
 }
 
+/// Whether an entry is an acknowledgement whose removal must not be deferred.
+pub(crate) fn is_urgent_ack(entry: &[u8]) -> bool {
+    let Some((&ACKED, mut rest)) = entry.split_first() else { return false };
+    let has_sequences = (0..2).all(|_| take_uvarint(&mut rest).is_some());
+    has_sequences && rest.first() != Some(&DEFERRABLE)
+}
+
 /// Encodes entries into slices of one buffer.
 pub fn encode_all(ops: &[ConsumerOp]) -> Vec<Bytes> {
+    encode_marked(ops, false)
+}
+
+/// Does [`encode_all`], and marks the acknowledgements if their `removals_can_wait`.
+pub(crate) fn encode_marked(ops: &[ConsumerOp], removals_can_wait: bool) -> Vec<Bytes> {
     let mut buffer = Vec::with_capacity(ops.len() * 24);
-    let encode = |op| {
+    let encode = |op: &ConsumerOp| {
         encode_into(op, &mut buffer);
+        if removals_can_wait && matches!(op, ConsumerOp::Acked { .. }) {
+            buffer.push(DEFERRABLE);
+        }
         buffer.len()
     };
     let ends: Vec<usize> = ops.iter().map(encode).collect();

@@ -359,7 +359,14 @@ impl ConsumerReplica {
         if !ops.is_empty() && record.entry.position().index > self.replays_until {
             self.used_at = Some(cx.time);
         }
-        cx.with_stream(id, |it, cx| it.apply_to_consumer(id, &ops, cx));
+        let is_urgent =
+            |entry: &Entry| entry.kind == EntryKind::Normal && consumer::is_urgent_ack(&entry.data);
+        cx.with_stream(id, |it, cx| {
+            if record.entry.entries.iter().any(is_urgent) {
+                it.flush_deferred(cx);
+            }
+            it.apply_to_consumer(id, &ops, cx);
+        });
         true
     }
 
@@ -428,11 +435,14 @@ impl ConsumerReplica {
         // backups must have the confirmed acknowledgements.
         let followers_can_wait = cx.engine.entry(id).is_some_and(|it| it.proposals_can_wait(id))
             || cx.engine.consumer(id).is_some_and(ConsumerEntry::proposes_only_deliveries);
+        // A Go server forgets the acknowledgements of a deleted consumer, and may lead next.
+        let removals_can_wait = cx.engine.entry(id).is_some_and(|it| it.removals_can_wait(id))
+            && cx.groups.go_server_in(self.id).is_none();
         let ops = cx.engine.consumer_mut(id).map(ConsumerEntry::take_proposals);
         let Some(ops) = ops.filter(|ops| !ops.is_empty()) else { return };
 
         self.flow.record(cx.now);
-        let encoded = consumer::encode_all(&ops);
+        let encoded = consumer::encode_marked(&ops, removals_can_wait);
         match self.leads {
             Some(term) if followers_can_wait && self.flow.is_steady() => {
                 let entries =

@@ -1,7 +1,8 @@
 //! What a job costs in a steady flow, and that clients do not miss what is deferred for it.
 
 use super::script::{SECOND, error_code, merged, text};
-use super::test_cluster::TestCluster;
+use super::test_cluster::{Profile, TestCluster};
+use crate::shard::Settings;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -15,8 +16,11 @@ impl Queue {
     /// A work queue whose flow has become steady with its last job, the eleventh. Server 0 leads
     /// the stream, and server 1 the consumer.
     fn steady(config: Value) -> Queue {
-        let config = merged(json!({ "retention": "workqueue" }), config);
-        let mut cluster = TestCluster::with_stream(config);
+        Queue::steady_in(TestCluster::new(3), config)
+    }
+
+    fn steady_in(mut cluster: TestCluster, config: Value) -> Queue {
+        cluster.add_stream(merged(json!({ "retention": "workqueue" }), config));
         cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
         cluster.make_leader("S", 0);
         cluster.make_leader("S.c", 1);
@@ -30,14 +34,17 @@ impl Queue {
 
     /// Publishes, receives and acknowledges a job every 105 ms.
     fn run_jobs(&mut self, count: usize) {
-        for _ in 0..count {
-            self.cluster.run_for(Duration::from_millis(85));
-            self.cluster.publish(0, "s.a", "", "", "job");
-            self.cluster.run_for(Duration::from_millis(10));
-            let job = self.cluster.take(self.worker).pop().expect("a delivery");
-            self.cluster.publish(1, &text(&job.reply), "", "", "+ACK");
-            self.cluster.run_for(Duration::from_millis(10));
-        }
+        (0..count).for_each(|_| self.run_job(""));
+    }
+
+    /// Runs one job, whose acknowledgement has the subject `reply` for a confirmation.
+    fn run_job(&mut self, reply: &str) {
+        self.cluster.run_for(Duration::from_millis(85));
+        self.cluster.publish(0, "s.a", "", "", "job");
+        self.cluster.run_for(Duration::from_millis(10));
+        let job = self.cluster.take(self.worker).pop().expect("a delivery");
+        self.cluster.publish(1, &text(&job.reply), reply, "", "+ACK");
+        self.cluster.run_for(Duration::from_millis(10));
     }
 
     /// The number of messages in each server's replica.
@@ -144,4 +151,37 @@ fn a_deferred_removal_outlives_its_leader() {
         cluster.seconds(20);
         assert!(cluster.content("S").is_empty(), "killed: {is_killed}");
     }
+}
+
+/// The removal was deferred, and the consumer took the only durable record of the job's end with it.
+#[test]
+fn a_confirmed_job_stays_done_without_its_stream_leader_and_its_consumer() {
+    for is_deleted in [true, false] {
+        let mut cluster = TestCluster::new(3);
+        cluster.make_meta_leader(1);
+        let mut queue = Queue::steady_in(cluster, json!({}));
+        let confirmations = queue.cluster.subscribe(1, "confirmed");
+        queue.run_job("confirmed");
+        assert_eq!((queue.cluster.take(confirmations).len(), queue.stored()), (1, [0; 3]));
+
+        let Queue { mut cluster, .. } = queue;
+        cluster.kill(0, false);
+        if is_deleted {
+            cluster.api(1, "CONSUMER.DELETE.S.c", "");
+        } else {
+            cluster.add_consumer(json!({ "filter_subject": "s.b" }));
+        }
+        (1..3).for_each(|server| cluster.kill(server, false));
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.converge();
+        assert!(cluster.content("S").is_empty(), "deleted: {is_deleted}");
+    }
+}
+
+#[test]
+fn a_queue_with_a_go_member_defers_no_removal() {
+    let mut profiles = vec![Profile::default(); 3];
+    profiles[2].is_like_go = true;
+    let queue = Queue::steady_in(TestCluster::of(profiles, Settings::default(), 0), json!({}));
+    assert_eq!(queue.stored(), [0; 3]);
 }

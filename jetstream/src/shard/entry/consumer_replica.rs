@@ -8,7 +8,7 @@
 
 use super::retention::Release;
 use super::store_jobs::Cost;
-use crate::config::{AckPolicy, StorageType};
+use crate::config::{AckPolicy, RetentionPolicy, StorageType};
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::store::{ConsumerStore, codec};
 use crate::consumer::{
@@ -86,6 +86,14 @@ impl Unsent {
             && self.effects.back().is_none_or(|(number, _)| *number <= taken)
             && self.responses.back().is_none_or(|(number, _)| *number <= taken)
             && self.proposals.iter().all(|op| matches!(op, ConsumerOp::Acked { .. }))
+    }
+
+    /// Whether the confirmation of an acknowledgement waits for the commit of the proposals.
+    fn has_confirmation(&self) -> bool {
+        let taken = self.proposed.saturating_sub(self.proposals.len() as u64);
+        let mut waiting = self.effects.iter().rev().take_while(|(number, _)| *number > taken);
+        waiting
+            .any(|(_, it)| matches!(it, ConsumerEffect::Send { header, .. } if header.is_empty()))
     }
 
     pub(crate) fn reply_when_committed(&mut self, response: PendingReply, out: &mut dyn Host) {
@@ -487,6 +495,16 @@ impl StreamEntry {
             entry.unsent.as_deref().is_some_and(Unsent::can_wait)
                 && !self.stream.removes_acknowledged()
         })
+    }
+
+    /// Whether a work queue may defer the removals that follow from a consumer's proposals. Until a
+    /// removal is committed, only the consumer records the acknowledgement durably, and it may be
+    /// deleted. So the removal for a confirmed one must not wait.
+    pub fn removals_can_wait(&self, id: ConsumerId) -> bool {
+        self.stream.config().retention == RetentionPolicy::WorkQueue
+            && self.consumers.get(id).is_some_and(|entry| {
+                entry.unsent.as_deref().is_some_and(|unsent| !unsent.has_confirmation())
+            })
     }
 
     /// Whether a consumer keeps order per key, and has pending messages that the local replica of

@@ -206,8 +206,8 @@ impl StreamEntry {
                 self.pass_on(id, Unserved::of(&message), cx);
             }
             Target::Ack(id) => {
-                if !reply.is_empty() && !self.stream.is_replicated() {
-                    // The removal shares the sync that the confirmation waits for.
+                if !reply.is_empty() {
+                    // The removal for a confirmed acknowledgement is never deferred.
                     self.flush_deferred(cx);
                 }
                 self.with_consumer(id, cx, |it, turn| {
