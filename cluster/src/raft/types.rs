@@ -431,6 +431,11 @@ impl AppendEntry {
 }
 
 impl Record {
+    /// The bytes that it counts with in queues: its operations, and an allowance for each.
+    pub(crate) fn weight(&self) -> usize {
+        self.entry.entries.iter().map(|entry| entry.data.len() + 64).sum()
+    }
+
     /// An entry that has not been encoded yet.
     pub fn new(entry: AppendEntry) -> Record {
         Record { entry, encoded: OnceLock::new() }

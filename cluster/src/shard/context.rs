@@ -62,7 +62,11 @@ impl Services {
         Services {
             own: peer_id(&settings.server_name),
             since: now,
-            groups: Groups::new(&settings.system_account, Random::new(!seed).next()),
+            groups: Groups::new(
+                &settings.system_account,
+                Random::new(!seed).next(),
+                shared.write_budget.clone(),
+            ),
             random: Random::new(seed),
             nodes,
             meta: Meta::new(GroupId::default()),

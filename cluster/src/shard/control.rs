@@ -21,7 +21,8 @@ use jetstream::shard::Incoming;
 
 /// Interval of the periodic checks.
 const TICK: Time = Time::from_millis(250);
-/// How often waiting requests and changes check whether their account or stream is ready.
+/// How often waiting requests and changes check whether their account or stream is ready, and
+/// catch-ups whether another shard has made room in the write budget.
 const RETRY: Time = Time::from_millis(10);
 
 /// When the periodic checks and the retries are due.

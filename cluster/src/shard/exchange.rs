@@ -17,6 +17,7 @@ use super::api::request::Request;
 use super::assets::changes::Origin;
 use super::groups::Groups;
 use super::meta::state::Meta;
+use super::write_budget::WriteBudget;
 use super::{ClusterContext, ClusterState, ServerShard, Settings};
 use crate::meta::Change;
 use crate::meta::nodes::{Nodes, peer_id};
@@ -48,8 +49,7 @@ pub struct Shared {
     pub(super) groups: Total,
     /// The catch-ups that this server serves.
     pub(super) catch_ups: Total,
-    /// The bytes that the catch-ups of this server's replicas have stored and not synced.
-    pub(super) unsynced_bytes: Total,
+    pub(super) write_budget: Arc<WriteBudget>,
     pub(super) forwarded: Forwarded,
     /// By shard and peer: how many more of the groups that both servers are in this one leads.
     pub(super) surplus_leaders: Mutex<BTreeMap<usize, BTreeMap<PeerId, i64>>>,
@@ -98,7 +98,7 @@ impl Shared {
         Arc::new(Shared {
             groups: total(),
             catch_ups: total(),
-            unsynced_bytes: total(),
+            write_budget: Arc::default(),
             forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),
         })

@@ -33,6 +33,7 @@ mod replica;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod write_budget;
 
 use crate::raft::types::Record;
 use crate::raft::{Notice, Time};
@@ -638,7 +639,7 @@ impl ClusterState {
         self.assets.replicas_mut().follow_assignments(is_settling, cx);
     }
 
-    /// Resumes the stalled replicas that are ready.
+    /// Resumes the stalled replicas and logs that are ready.
     fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
         // With a backlog of entries that each lend its store to a job, a replica's store would
         // otherwise never be free for the changes of its assignment.
@@ -647,6 +648,7 @@ impl ClusterState {
             self.hosting.host_queued(self.is_settling(), &mut self.assets, cx);
         }
         self.assets.replicas_mut().resume_stalled(cx);
+        cx.groups.resume_refills();
     }
 
     /// Passes the results of the engine's jobs to the parts that wait for them.
@@ -720,6 +722,8 @@ impl ClusterState {
     fn next_deadline(&self, services: &Services) -> Option<Timestamp> {
         let waits = self.router.waiting() > 0
             || services.changes.has_blocked()
+            || services.groups.awaits_budget()
+            || services.work.awaits_budget()
             || self.assets.awaits_confirmations();
         let steady = [
             services.groups.deadline(),

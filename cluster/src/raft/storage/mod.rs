@@ -120,7 +120,7 @@ fn encryption(keys: Option<&Keys>, group: &str) -> Option<EncryptionConfig> {
 #[derive(Debug, Default)]
 struct Unsynced {
     operations: u64,
-    /// See [`GroupLog::sync_next_job`].
+    /// The next job that could leave its entries unsynced syncs them, despite the interval.
     must_sync: bool,
 }
 
@@ -200,11 +200,6 @@ impl GroupLog {
         before != interval
     }
 
-    /// Has the next job that could leave its entries unsynced sync them, despite the interval.
-    pub fn sync_next_job(&mut self) {
-        self.unsynced.must_sync = self.sync_interval.is_some();
-    }
-
     /// Queues a write for the next job. Writes run in order.
     pub fn write(&mut self, write: LogWrite) -> WriteId {
         self.taken.0 += 1;
@@ -245,6 +240,49 @@ impl GroupLog {
         let longest = CLOSE_AFTER.max(self.sync_interval.unwrap_or_default());
         let is_due = |due: Timestamp| due <= now || due.saturating_since(now) > longest;
         self.begin_with(now, self.settle_at.is_some_and(is_due))
+    }
+
+    /// As [`GroupLog::begin`], but the job takes only the first `max_bytes` of the queued entries,
+    /// or one entry, and syncs them despite an interval.
+    pub(crate) fn begin_part(&mut self, max_bytes: usize, now: Timestamp) -> Option<LogJob> {
+        let (count, _) = self.part(max_bytes);
+        let later_writes = self.writes.split_off(count);
+        // A read must see the writes that were queued before it.
+        let must_wait = |read: &mut LogRead| {
+            later_writes.iter().any(|write| match write {
+                LogWrite::Append(record) => record.entry.position().index <= read.through,
+                _ => true,
+            })
+        };
+        let later_reads: Vec<LogRead> = self.reads.extract_if(.., must_wait).collect();
+
+        self.unsynced.must_sync = self.sync_interval.is_some();
+        let mut job = self.begin(now);
+        if let Some(through) = job.as_mut().and_then(|job| job.through.as_mut()) {
+            through.0 -= later_writes.len() as u64;
+        }
+        self.writes.extend(later_writes);
+        self.reads.extend(later_reads);
+        job
+    }
+
+    /// The bytes of the entries that [`GroupLog::begin_part`] would take.
+    pub(crate) fn part_bytes(&self, max_bytes: usize) -> usize {
+        self.part(max_bytes).1
+    }
+
+    /// The number and the bytes of the queued writes before the entry that exceeds `max_bytes`.
+    fn part(&self, max_bytes: usize) -> (usize, usize) {
+        let mut bytes = 0;
+        for (count, write) in self.writes.iter().enumerate() {
+            let LogWrite::Append(record) = write else { continue };
+            let size = record.weight();
+            if bytes > 0 && bytes + size > max_bytes {
+                return (count, bytes);
+            }
+            bytes += size;
+        }
+        (self.writes.len(), bytes)
     }
 
     /// As [`GroupLog::begin`], for the last job before a clean stop, which also writes the mark.

@@ -289,3 +289,22 @@ fn a_log_with_a_sync_interval_syncs_before_it_exceeds_the_unsynced_operations() 
     // The first records that the log has unsynced entries.
     assert_eq!([1, 2, 3, 4, 5, 6].map(&mut is_synced), [true, false, false, false, true, false]);
 }
+
+#[test]
+fn a_part_reports_only_its_own_writes_and_a_read_waits_for_its_entries() {
+    let disk = SimDisk::new(1);
+    let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("a new log");
+    log.write(LogWrite::HardState(HardState { term: Term(1), vote: None }));
+    let ids = [Position::START, Position::new(1, 1), Position::new(1, 2)]
+        .map(|previous| log.write(LogWrite::Append(entry(previous, 1, "data"))));
+    log.read(LogRead { peer: peer(2), from: Index(1), through: Index(2), max_bytes: 1 << 20 });
+
+    for (id, reads) in ids.into_iter().zip([0, 1, 0]) {
+        let mut job = log.begin_part(1, at(0)).expect("a write");
+        job.run();
+        let events = log.finish(job);
+        assert!(matches!(&events[0], LogEvent::Synced(synced) if *synced == id));
+        assert_eq!(events.len(), 1 + reads);
+    }
+    assert!(!log.has_work());
+}

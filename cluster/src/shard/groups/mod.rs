@@ -15,15 +15,17 @@ mod unapplied;
 mod work_queue;
 
 use super::is_over_after;
+use super::write_budget::{Reservation, Ticket, WriteBudget};
 use crate::raft::storage::{GroupLog, LogJob, LogOptions};
 use crate::raft::types::{
-    Entry, EntryKind, ExtensionKind, Found, Index, LogEvent, LogRead, PeerId, PeerState, Record,
-    Snapshot, Term,
+    Entry, EntryKind, ExtensionKind, Found, Index, LogEvent, LogRead, LogWrite, PeerId, PeerState,
+    Record, Snapshot, Term,
 };
 use crate::raft::{Config, Effects, Event, Incoming, Input, Notice, Raft, RaftError, Time};
 use crate::raft::{Liveness, Parameters, State};
 use bytes::Bytes;
 use failed_logs::FailedLogs;
+use jetstream::config::StorageType;
 use jetstream::disk::SharedDisk;
 use jetstream::shard::{GroupId, Host, Level, ParallelFor, Target};
 use jetstream::store::error::StoreError;
@@ -43,6 +45,8 @@ use xxhash_rust::xxh64::xxh64;
 /// Bytes of entries that wait for the disk from which on a follower drops new ones and a leader
 /// proposes none. Both go on when the log has written them.
 const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
+/// Bytes of a catch-up that one job writes to a log. The rest of the budget is for the stores.
+const MAX_REFILL_BYTES: usize = super::write_budget::MAX_BYTES / 2;
 /// Bytes that are read from a log at once.
 const READ_BYTES: usize = 1 << 20;
 /// The most idle logs that a stop closes. Each may take two syncs, and is complete without.
@@ -82,8 +86,12 @@ struct Group {
     /// When the log wants a job without having been asked.
     log_deadline: Option<Timestamp>,
     unapplied: Unapplied,
-    /// Bytes of entries that the next job of the log writes.
+    /// Bytes of entries that no job of the log has taken yet.
     unwritten_bytes: usize,
+    /// Those entries have piled up in a catch-up, so they are written within the [`WriteBudget`].
+    refills: bool,
+    /// The budget for the log's running job, or else for its next one.
+    reservation: Option<Reservation>,
     /// What it takes to open the log again.
     origin: Box<(Config, LogOptions)>,
     /// The log was asked for committed entries that are no longer in memory.
@@ -106,6 +114,11 @@ impl Group {
             && self.raft.state() != State::Leader
             && !self.raft.has_live_leader(now)
             && self.elects_until <= now
+    }
+
+    /// Whether its catch-ups count in the [`WriteBudget`]. No stream may delay the meta group.
+    fn uses_budget(&self) -> bool {
+        self.origin.0.managed && self.origin.1.storage == StorageType::File
     }
 
     /// Makes `partners` agree with the engine. Returns whether that has changed anything.
@@ -159,6 +172,9 @@ pub(crate) struct Groups {
     /// See [`Groups::take_active`].
     active: BTreeSet<GroupId>,
     work: WorkQueue,
+    budget: Arc<WriteBudget>,
+    /// The groups whose logs wait for the budget, in the order of their grants.
+    awaiting_budget: VecDeque<(Ticket, GroupId)>,
     events: VecDeque<(GroupId, GroupEvent)>,
     /// Groups with committed entries that were not handed up.
     ready: BTreeSet<GroupId>,
@@ -181,8 +197,13 @@ fn has_extensions(go_servers: &BTreeSet<PeerId>, config: &Config, members: &Peer
 
 impl Groups {
     /// `shard` must be random.
-    pub(crate) fn new(account: &str, shard: u64) -> Groups {
-        Groups { account: account.into(), partners: Partners::new(shard), ..Groups::default() }
+    pub(crate) fn new(account: &str, shard: u64, budget: Arc<WriteBudget>) -> Groups {
+        Groups {
+            account: account.into(),
+            partners: Partners::new(shard),
+            budget,
+            ..Groups::default()
+        }
     }
 
     /// Has a group opened under an id that nobody else has. [`GroupEvent::Opened`] tells when that
@@ -254,6 +275,8 @@ impl Groups {
             log_deadline: None,
             unapplied,
             unwritten_bytes: 0,
+            refills: false,
+            reservation: None,
             origin: Box::new((config, options)),
             reads: false,
             has_work: false,
@@ -640,7 +663,11 @@ impl Groups {
         let extends = has_extensions(&self.go_servers, &group.origin.0, group.raft.members());
         group.raft.set_extensions(extends);
         let mut effects = Effects::default();
+        let was_catching_up = group.raft.is_catching_up();
         let result = call(&mut group.raft, &mut effects);
+        if was_catching_up && group.uses_budget() {
+            group.refills |= effects.writes.iter().any(|it| matches!(it, LogWrite::Append(_)));
+        }
         self.carry_out(id, effects, now, out);
         Some(result)
     }
@@ -810,15 +837,49 @@ impl Groups {
         self.work.next(&mut |id| {
             let group = self.groups.get_mut(&id)?;
             group.has_work = false;
-            let job = group.log.begin(now);
+            if group.is_out {
+                return None;
+            }
+
+            if group.refills && group.reservation.is_none() {
+                let reservation = self.budget.reserve(group.log.part_bytes(MAX_REFILL_BYTES));
+                if !reservation.is_granted() {
+                    self.awaiting_budget.push_back((reservation.ticket(), id));
+                }
+                group.reservation = Some(reservation);
+            }
+            let job = match &group.reservation {
+                Some(reservation) if !reservation.is_granted() => return None,
+                Some(reservation) => group.log.begin_part(reservation.bytes(), now),
+                None => group.log.begin(now),
+            };
+
             if job.is_some() {
                 group.is_out = true;
-                group.unwritten_bytes = 0;
-            } else if !group.is_out {
+                group.unwritten_bytes = group.log.part_bytes(usize::MAX);
+                group.refills = group.unwritten_bytes > 0;
+            } else {
+                group.reservation = None;
+                group.refills = false;
                 group.record_log_deadline(id, &mut self.logs_due);
             }
             job
         })
+    }
+
+    /// Whether a log waits for [`Groups::resume_refills`].
+    pub(crate) fn awaits_budget(&self) -> bool {
+        !self.awaiting_budget.is_empty()
+    }
+
+    /// Queues the logs that have been granted their part of the budget.
+    pub(crate) fn resume_refills(&mut self) {
+        while let Some((ticket, id)) = self.awaiting_budget.front().copied()
+            && !self.budget.is_waiting(ticket)
+        {
+            self.awaiting_budget.pop_front();
+            self.record_work(id);
+        }
     }
 
     /// Takes the results of work that another thread has done.
@@ -842,6 +903,7 @@ impl Groups {
             };
 
             group.is_out = false;
+            group.reservation = None;
             let events = group.log.finish(job);
             let fails_again = group.log.failure().is_some() && self.failed.contains(id);
             for warning in group.log.take_warnings().into_iter().filter(|_| !fails_again) {
@@ -903,10 +965,6 @@ impl Groups {
         }
 
         let has_work = !writes.is_empty() || !reads.is_empty();
-        if !writes.is_empty() && group.raft.is_catching_up() {
-            // The leader's whole log arrives at once, and must not reach the disk in one burst.
-            group.log.sync_next_job();
-        }
         for write in writes {
             group.unwritten_bytes += group.unapplied.record(&write);
             group.log.write(write);
@@ -1129,7 +1187,7 @@ mod tests {
     fn a_change_of_peers_reaches_a_group_whose_log_is_not_open() {
         let id = GroupId::new(1);
         let peers = [PeerId([1; 8]), PeerId([2; 8])];
-        let mut groups = Groups::new("$SYS", 1);
+        let mut groups = Groups::new("$SYS", 1, Default::default());
         let opening = Opening::new(id, log_options("g"), Timestamp::ZERO);
         groups.open(id, Config::new(peers[0], 1, 1), opening);
 

@@ -27,10 +27,6 @@ fn index_of(record: &Record) -> Index {
     record.entry.position().index
 }
 
-fn size_of(record: &Record) -> usize {
-    record.entry.entries.iter().map(|entry| entry.data.len() + 64).sum()
-}
-
 impl Unapplied {
     /// The owner has everything up to `index`.
     pub(super) fn after(index: Index) -> Unapplied {
@@ -70,7 +66,7 @@ impl Unapplied {
                     self.newest = VecDeque::new();
                     self.newest_bytes = 0;
                 }
-                let size = size_of(record);
+                let size = record.weight();
                 while self.newest_bytes > KEPT_BYTES && self.pop_oldest().is_some() {}
                 self.newest_bytes += size;
                 self.newest.push_back(record.clone());
@@ -80,7 +76,7 @@ impl Unapplied {
                 while self.newest.back().is_some_and(|record| index_of(record) > *last)
                     && let Some(record) = self.newest.pop_back()
                 {
-                    self.newest_bytes -= size_of(&record);
+                    self.newest_bytes -= record.weight();
                 }
             }
             LogWrite::Install(_) => {
@@ -94,7 +90,7 @@ impl Unapplied {
 
     fn pop_oldest(&mut self) -> Option<Arc<Record>> {
         let record = self.newest.pop_front()?;
-        self.newest_bytes -= size_of(&record);
+        self.newest_bytes -= record.weight();
         Some(record)
     }
 

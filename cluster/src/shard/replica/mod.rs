@@ -92,6 +92,11 @@ impl Worklists {
         !self.draining.is_empty() || self.stream_drains.deadline().is_some()
     }
 
+    /// Whether a replica waits for the write budget.
+    pub(crate) fn awaits_budget(&self) -> bool {
+        self.write_back.has_requests()
+    }
+
     pub(crate) fn repair_counts(&self) -> RepairCounts {
         self.repairs
     }
@@ -410,9 +415,11 @@ impl Replicas {
     /// Resumes the stalled replicas that are ready.
     pub(crate) fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
         write_back::advance(cx);
+        let granted = cx.work.write_back.granted();
         let stalled = cx.work.stalled.iter().copied();
         let ready: Vec<GroupId> = stalled.filter(|id| self.can_resume(*id, cx.engine)).collect();
         ready.into_iter().for_each(|id| self.resume(id, cx));
+        cx.work.write_back.drop_unused(&granted);
     }
 
     /// Resumes the records that the end of a turn has cut, as long as this turn lasts.
@@ -518,8 +525,8 @@ impl Replicas {
 
     /// Whether [`Replicas::work`] or [`Replicas::resume_stalled`] has something to do.
     pub(crate) fn has_work(&self, services: &Services, engine: &Shard) -> bool {
-        let shared = services.shards.shared();
-        let awaits_disk = |id| self.stream(id).is_some_and(|it| it.awaits_write_back(shared));
+        let write_back = &services.work.write_back;
+        let awaits_disk = |id| self.stream(id).is_some_and(|it| write_back.holds_back(it.stream()));
         let is_ready = |id: &GroupId| self.can_resume(*id, engine) && !awaits_disk(*id);
         self.can_review(&services.work, engine)
             || services.work.stalled.iter().any(is_ready)

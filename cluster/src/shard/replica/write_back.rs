@@ -1,86 +1,98 @@
-//! Syncs what catch-ups have stored while they go on. Left to the operating system, it would reach
-//! the disk in one burst, and the syncs that clients wait for would queue behind it. The entries
-//! of the log that a replica applies before it is current count as part of its catch-up.
+//! Keeps what catch-ups and repairs store within the server's
+//! [write budget](crate::shard::write_budget), and syncs it while they go on. The entries of the log
+//! that a replica applies before it is current count as part of its catch-up.
 //!
-//! Invariant: no catch-up of a server stores more while [`STOP_BYTES`] are unsynced.
+//! Invariant: while any writer waits for the budget, each granted reservation of a store is being
+//! synced, or is given back at the end of the turn.
 
 use crate::shard::ClusterContext;
-use crate::shard::exchange::Shared;
+use crate::shard::write_budget::{MAX_BYTES, Reservation, Ticket};
 use jetstream::shard::StreamId;
+use jetstream::stream::Stream;
 use jetstream::types::StreamSequence;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
-/// A sync begins when the catch-ups of all shards have this much unsynced.
+/// Syncs begin when all shards together have reserved this much.
 const SYNC_BYTES: usize = 2 << 20;
-/// Catch-ups wait at this much. Each shard may still end its turn, for which this leaves room below
-/// 16 MiB.
-const STOP_BYTES: usize = 8 << 20;
+const _: () = assert!(SYNC_BYTES <= MAX_BYTES);
 
-/// What the catch-ups of one shard have stored and not synced.
+/// The reservations of one shard's stores.
 #[derive(Default)]
 pub(super) struct WriteBack {
-    syncing: BTreeMap<StreamId, Stored>,
-    /// What was stored and is not covered by a running sync.
-    waiting: BTreeMap<StreamId, Stored>,
+    /// For the next write of each replica that has had to wait.
+    requested: BTreeMap<StreamId, Reservation>,
+    /// For what was stored and is not covered by a running sync.
+    stored: BTreeMap<StreamId, Reservation>,
+    /// For what is durable once that sequence is.
+    syncing: BTreeMap<StreamId, (StreamSequence, Reservation)>,
 }
 
-#[derive(Default)]
-struct Stored {
-    last: StreamSequence,
-    bytes: usize,
+impl WriteBack {
+    /// Whether any replica has had to wait, and has not gone on yet.
+    pub(super) fn has_requests(&self) -> bool {
+        !self.requested.is_empty()
+    }
+
+    /// Whether a replica must still wait.
+    pub(super) fn holds_back(&self, stream: StreamId) -> bool {
+        self.requested.get(&stream).is_some_and(|it| !it.is_granted())
+    }
+
+    /// The requests that are granted, and not used yet.
+    pub(super) fn granted(&self) -> Vec<Ticket> {
+        self.requested.values().filter(|it| it.is_granted()).map(Reservation::ticket).collect()
+    }
+
+    /// Gives back those of the `granted` requests that are still unused. Their replicas are busy,
+    /// have failed or are gone, and must not hold up the others.
+    pub(super) fn drop_unused(&mut self, granted: &[Ticket]) {
+        self.requested.retain(|_, it| !granted.contains(&it.ticket()));
+    }
 }
 
-/// Whether catch-ups must wait for the disk.
-pub(super) fn is_behind(shared: &Shared) -> bool {
-    shared.unsynced_bytes.get() >= STOP_BYTES
+/// Reserves the bytes that a replica is about to store. If this returns `false`, the replica must
+/// stall, and keeps its place for the next call.
+pub(super) fn reserve(stream: StreamId, bytes: usize, cx: &mut ClusterContext<'_>) -> bool {
+    let budget = &cx.shards.shared().write_budget;
+    let state = &mut cx.work.write_back;
+    let earlier = state.requested.remove(&stream).filter(|it| it.bytes() >= bytes);
+    let reservation = earlier.unwrap_or_else(|| budget.reserve(bytes));
+    if !reservation.is_granted() {
+        state.requested.insert(stream, reservation);
+        return false;
+    }
+
+    match state.stored.entry(stream) {
+        Entry::Occupied(stored) => stored.into_mut().merge(reservation),
+        Entry::Vacant(place) => _ = place.insert(reservation),
+    }
+    true
 }
 
-/// Counts the bytes that a catch-up has stored, which end with the message `last`.
-pub(super) fn record(
-    stream: StreamId,
-    last: StreamSequence,
-    bytes: usize,
-    cx: &mut ClusterContext<'_>,
-) {
-    let stored = cx.work.write_back.waiting.entry(stream).or_default();
-    stored.last = last;
-    stored.bytes += bytes;
-
-    cx.work.write_back.publish(cx);
-    advance(cx);
-}
-
-/// Notes the syncs that have ended, and starts the next ones.
+/// Gives back the reservations whose syncs have ended, and starts the next syncs.
 pub(super) fn advance(cx: &mut ClusterContext<'_>) {
-    if cx.work.write_back.syncing.is_empty() && cx.work.write_back.waiting.is_empty() {
+    if cx.work.write_back.syncing.is_empty() && cx.work.write_back.stored.is_empty() {
         return;
     }
 
     let mut state = std::mem::take(&mut cx.work.write_back);
-    state.syncing.retain(|stream, stored| awaits_sync(*stream, stored.last, cx));
-    state.publish(cx);
+    state.syncing.retain(|stream, (last, _)| awaits_sync(*stream, *last, cx));
 
-    if cx.shards.shared().unsynced_bytes.get() >= SYNC_BYTES {
-        for (stream, stored) in std::mem::take(&mut state.waiting) {
+    if cx.shards.shared().write_budget.demand() >= SYNC_BYTES {
+        for (stream, reservation) in std::mem::take(&mut state.stored) {
             if state.syncing.contains_key(&stream) {
-                state.waiting.insert(stream, stored);
+                state.stored.insert(stream, reservation);
                 continue;
             }
-            if awaits_sync(stream, stored.last, cx) {
-                state.syncing.insert(stream, stored);
+            if let Some(last) = cx.engine.stream(stream).map(Stream::last_sequence)
+                && awaits_sync(stream, last, cx)
+            {
+                state.syncing.insert(stream, (last, reservation));
             }
         }
-        state.publish(cx);
     }
     cx.work.write_back = state;
-}
-
-impl WriteBack {
-    /// Tells the other shards how much this one has unsynced.
-    fn publish(&self, cx: &ClusterContext<'_>) {
-        let bytes = self.syncing.values().chain(self.waiting.values()).map(|it| it.bytes).sum();
-        cx.shards.shared().unsynced_bytes.set(cx.shard.index, bytes);
-    }
 }
 
 /// Whether a stream's messages up to `last` have yet to be synced; if so, a sync is started. A
@@ -92,7 +104,9 @@ fn awaits_sync(stream: StreamId, last: StreamSequence, cx: &mut ClusterContext<'
 
 #[cfg(test)]
 mod tests {
+    use super::MAX_BYTES;
     use crate::shard::Settings;
+    use crate::shard::tests::repair::{at_rest, counts, damage, payloads};
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
     use serde_json::json;
     use std::time::Duration;
@@ -144,6 +158,54 @@ mod tests {
 
         cluster.converge();
         assert_eq!(stored(&mut cluster), (120, 0));
+    }
+
+    /// Logs were not counted, and stores only after they had written.
+    #[test]
+    fn neither_a_log_nor_a_store_is_refilled_beyond_the_budget() {
+        for is_in_log in [true, false] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            let follower = cluster.followers("S")[0];
+            cluster.take_down(follower);
+            // Entries of this size are not compressed.
+            cluster.send_all(&[("s.a", "", "x".repeat(8_000).as_str()); 100]);
+            if !is_in_log {
+                cluster.discard_log(Some("S"));
+            }
+
+            cluster.mute(&["$NRG.CR."]);
+            cluster.start(follower);
+            let budget =
+                cluster.inside(follower, "S", |_, cx| cx.shards.shared().write_budget.clone());
+            let others = budget.reserve(MAX_BYTES - 4_000);
+            cluster.mute(&[]);
+            cluster.seconds(8);
+            assert!(budget.demand() > MAX_BYTES, "nothing waits; in the log: {is_in_log}");
+            let engine = cluster.running(follower).engine();
+            let stream = engine.hosted("A", "S").and_then(|id| engine.stream(id));
+            assert!(stream.expect("a replica").last_sequence().is_zero());
+            assert!(cluster.log_bytes(follower) < 400_000, "in the log: {is_in_log}");
+
+            drop(others);
+            cluster.converge();
+            assert_eq!(cluster.content("S").len(), 100);
+        }
+    }
+
+    #[test]
+    fn a_repair_waits_for_the_budget() {
+        let mut cluster = at_rest(json!({}));
+        let leader = cluster.leader_of("S");
+        let others =
+            cluster.inside(leader, "S", |_, cx| cx.shards.shared().write_budget.reserve(MAX_BYTES));
+        damage(&cluster, leader, 7);
+        cluster.ask(leader, "$JS.API.STREAM.MSG.GET.S", r#"{"seq":8}"#);
+        cluster.seconds(8);
+        assert_eq!(counts(&mut cluster)[leader], (0, 0));
+
+        drop(others);
+        assert_eq!(cluster.content("S"), payloads());
+        assert_eq!(counts(&mut cluster)[leader], (1, 0));
     }
 
     /// What came through the log once stayed unsynced in the store, and with an interval in the log.

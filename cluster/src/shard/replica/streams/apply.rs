@@ -33,7 +33,7 @@ use std::time::Duration;
 /// publisher waiting.
 const REPLY_WITHIN: Duration = Duration::from_secs(10);
 
-/// A replica that refills from the log looks at what is unsynced after so many bytes of a record.
+/// A replica that refills from the log ends its turn after so many bytes of a record.
 const MAX_REFILLED_BYTES: usize = 256 << 10;
 
 /// A stream replica's progress in applying its log.
@@ -86,7 +86,7 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Whether a record is one that the replica has missed, and has received since its start.
-    pub(super) fn is_refilled_by(&self, record: &Record) -> bool {
+    fn is_refilled_by(&self, record: &Record) -> bool {
         self.current_at.is_none() && record.entry.position().index > self.replayed_through
     }
 
@@ -263,7 +263,7 @@ impl StreamReplica {
         let refills = matches!(role, Role::Follower) && self.progress.is_refilled_by(record);
         let mut message_bytes = 0;
         let next = (from..).zip(entries).find_map(|(at, entry)| {
-            if refills && write_back::is_behind(cx.shards.shared()) {
+            if refills && cx.work.write_back.holds_back(stream) {
                 return Some(at);
             }
             if is_over_after(at - from, cx.out) || (refills && message_bytes >= MAX_REFILLED_BYTES)
@@ -271,15 +271,15 @@ impl StreamReplica {
                 cx.work.cut.insert(self.id);
                 return Some(at);
             }
-            match self.apply_entry(entry, role, &mut message_bytes, cx) {
+            match self.apply_entry(entry, role, refills, &mut message_bytes, cx) {
                 EntryOutcome::Done => None,
                 EntryOutcome::Began => Some(at + 1),
                 EntryOutcome::Stalled => Some(at),
             }
         });
         cx.with_stream(stream, StreamEntry::end_applying);
-        if let Some(filled) = cx.engine.stream(stream).filter(|_| refills && message_bytes > 0) {
-            write_back::record(stream, filled.last_sequence(), message_bytes, cx);
+        if refills {
+            write_back::advance(cx);
         }
 
         let applied = entries.iter().take(next.map_or(usize::MAX, |next| next - from));
@@ -291,11 +291,13 @@ impl StreamReplica {
         next.is_none()
     }
 
-    /// Applies one entry, and adds the uncompressed size of its message to `message_bytes`.
+    /// Applies one entry, and adds the uncompressed size of its message to `message_bytes`. One
+    /// that `refills` the replica needs room in the write budget.
     fn apply_entry(
         &mut self,
         entry: &Entry,
         role: Role,
+        refills: bool,
         message_bytes: &mut usize,
         cx: &mut ClusterContext<'_>,
     ) -> EntryOutcome {
@@ -334,10 +336,13 @@ impl StreamReplica {
         }
 
         if let Ok(StreamOp::Message(message) | StreamOp::Batched(_, message)) = &op {
-            if awaits_blocks(self.stream, message, cx) {
+            let bytes = entry.data.len().max(message.header.len() + message.payload.len());
+            if awaits_blocks(self.stream, message, cx)
+                || (refills && !write_back::reserve(self.stream, bytes, cx))
+            {
                 return EntryOutcome::Stalled;
             }
-            *message_bytes += entry.data.len().max(message.header.len() + message.payload.len());
+            *message_bytes += bytes;
         }
 
         let Some(replica) = cx.engine.replica(self.stream) else { return EntryOutcome::Done };

@@ -20,12 +20,12 @@ use super::repair::{self, Repair};
 use crate::entries::stream::StreamOp;
 use crate::raft::Time;
 use crate::raft::types::Index;
-use crate::shard::exchange::Shared;
 use crate::shard::replica::write_back;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::headers;
 use jetstream::shard::{Incoming, Level, Outgoing, StreamEntry, Target};
 use jetstream::store::error::{StoreError, StoreResult};
+use jetstream::store::file::MAX_BLOCK_SIZE;
 use jetstream::store::source_positions::ExportedPositions;
 use jetstream::stream::{Repairs, Stream};
 use jetstream::types::StreamSequence;
@@ -267,31 +267,28 @@ impl StreamReplica {
         self.progress.catch_up = None;
     }
 
-    /// Whether the replica's catch-up must wait until more of what was fetched is synced.
-    pub(in crate::shard::replica) fn awaits_write_back(&self, shared: &Shared) -> bool {
-        let progress = &self.progress;
-        let refills = match &progress.catch_up {
-            Some(catch_up) => catch_up.repair.is_none(),
-            None => progress.unfinished.as_ref().is_some_and(|(it, _)| progress.is_refilled_by(it)),
-        };
-        refills && write_back::is_behind(shared)
-    }
-
     /// Stores a bounded batch of the messages that a replica has received.
     pub(super) fn store_caught_up(&mut self, cx: &mut ClusterContext<'_>) {
-        if self.awaits_write_back(cx.shards.shared()) {
-            return;
-        }
-
-        let mut filled_bytes = 0;
-        self.store_batch(&mut filled_bytes, cx);
-        if let Some(stream) = cx.engine.stream(self.stream).filter(|_| filled_bytes > 0) {
-            write_back::record(self.stream, stream.last_sequence(), filled_bytes, cx);
+        if !cx.work.write_back.holds_back(self.stream) && self.reserve_for_repair(cx) {
+            self.store_batch(cx);
+            write_back::advance(cx);
         }
     }
 
-    /// Stores the messages of one turn, and adds those that it appends to `filled_bytes`.
-    fn store_batch(&mut self, filled_bytes: &mut usize, cx: &mut ClusterContext<'_>) {
+    /// Reserves the write budget for the next job of a repair, which rewrites and syncs one block at
+    /// a time. Returns `false` if the repair must wait.
+    fn reserve_for_repair(&self, cx: &mut ClusterContext<'_>) -> bool {
+        let catch_up = self.progress.catch_up.as_ref();
+        let Some(catch_up) = catch_up.filter(|it| it.repair.is_some() && !it.has_job) else {
+            return true;
+        };
+        let stored = cx.engine.stream(self.stream).map_or(0, |it| it.state().bytes);
+        let block = MAX_BLOCK_SIZE.min(stored.saturating_add(catch_up.bytes as u64));
+        write_back::reserve(self.stream, block as usize, cx)
+    }
+
+    /// Stores the messages of one turn, as far as the write budget allows.
+    fn store_batch(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         let system = &cx.settings.system_account;
         let mut left = match catch_up.repair {
@@ -344,13 +341,19 @@ impl StreamReplica {
                 return;
             }
 
+            let Some(Incoming { payload, .. }) = catch_up.messages.front() else { break };
+            let size = op.as_ref().map_or(payload.len(), |op| weight(op, payload)) + OVERHEAD;
+            let appends = catch_up.repair.is_none() && matches!(op, Ok(StreamOp::Message(_)));
+            if appends && !write_back::reserve(self.stream, size, cx) {
+                break;
+            }
+
             let Some(Incoming { reply, header, payload, .. }) = catch_up.messages.pop_front()
             else {
                 break;
             };
             let Some(replica) = cx.engine.replica(self.stream) else { return };
             catch_up.bytes = catch_up.bytes.saturating_sub(payload.len() + OVERHEAD);
-            let size = op.as_ref().map_or(payload.len(), |op| weight(op, &payload)) + OVERHEAD;
             left = left.saturating_sub(size);
 
             let stored = match op {
@@ -362,10 +365,7 @@ impl StreamReplica {
                     for_repair.push(payload.clone());
                     Ok(())
                 }
-                Ok(StreamOp::Message(committed)) => {
-                    *filled_bytes += size;
-                    replica.fill(&committed, cx.now)
-                }
+                Ok(StreamOp::Message(committed)) => replica.fill(&committed, cx.now),
                 Ok(StreamOp::Gap { first, count }) => replica.fill_gap(first, count, cx.now),
                 _ => {
                     is_garbled = true;
