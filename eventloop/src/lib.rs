@@ -89,7 +89,7 @@ pub use reactor::{
 };
 pub use rustls;
 pub use sink::{BatchSink, SinkBatch, Waiter};
-pub use stage::{STAGING_BUDGET_BYTES, Stage, Stager};
+pub use stage::{STAGING_BUDGET_BYTES, Stage, Stager, WORK_PER_CHECK};
 pub use timer::TimerWheel;
 pub use tls::{Handshake, TlsSession};
 

@@ -25,6 +25,9 @@ const MAX_CONCURRENT_WRITES: usize = 256;
 /// memory of a wide fan-out; a smaller budget costs more and smaller writes (128 B to 100
 /// subscribers: 0.26 instead of 0.21 µs of CPU a delivery at 1 MiB).
 pub const STAGING_BUDGET_BYTES: usize = 4 * 1024 * 1024;
+/// The [work](Stager::charge) between two checks of a turn's clock. A unit is what matching one byte
+/// of a subject may cost, which depends on the account's subscriptions.
+pub const WORK_PER_CHECK: usize = 1024;
 
 /// What is staged for one destination.
 pub struct Stage {
@@ -68,6 +71,8 @@ pub struct Stager {
     index: Vec<u32>,
     stages: Vec<Stage>,
     staged_bytes: usize,
+    /// The work since a turn's clock was last checked.
+    pub(crate) work: usize,
     /// What is staged for queues of this process; a handful of them.
     batches: Vec<(Arc<dyn BatchSink>, SinkBatch)>,
     /// The sinks that something was staged for since the list was last drained.
@@ -102,6 +107,13 @@ impl Stager {
     /// Adds to the count of staged bytes.
     pub fn account(&mut self, bytes: usize) {
         self.staged_bytes += bytes;
+    }
+
+    /// Counts work that may take long without staging anything, see [`WORK_PER_CHECK`]. It decides
+    /// only how soon the clock is read, so a high estimate does not shorten a turn.
+    #[inline]
+    pub fn charge(&mut self, work: usize) {
+        self.work = self.work.saturating_add(work);
     }
 
     /// The stage of a destination, and the pool.

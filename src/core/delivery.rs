@@ -45,6 +45,8 @@ const CACHE_ENTRIES: usize = 4096;
 const SWEPT_SLOTS: usize = 32;
 /// How often a thread empties its match caches.
 const CACHE_LIFETIME_MS: u64 = 60_000;
+/// So many matching subscriptions count as one unit of [work](Stager::charge).
+const SLOTS_PER_WORK: usize = 4;
 
 /// The kind of connection or internal client that a message comes from or goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -460,6 +462,7 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> Delivered {
+        stager.charge(message.routed_by().len());
         match self.matches(account, message.routed_by()) {
             Ok(cached) => {
                 self.deliver_to(stager, account, cached.matches(), origin, message, share)
@@ -520,6 +523,9 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> Delivered {
+        // Receivers that do not take the message stage nothing, and a gateway matches the reply.
+        stager.charge(matched.slots() / SLOTS_PER_WORK + message.reply.len());
+
         if account.gateway_replies.any()
             && !matches!(origin.kind, Kind::Router | Kind::Gateway)
             && self.send_back(stager, account, origin, message, &mut *share)

@@ -5,7 +5,7 @@ use super::KIND_WRITE_DEADLINE;
 use crate::egress::{Egress, Framer, HOLD_ABOVE_BYTES, HandOver, WriteMode};
 use crate::layer::{CloseReason, Layer, Layers};
 use crate::pool::Block;
-use crate::stage::{STAGING_BUDGET_BYTES, Stager};
+use crate::stage::{STAGING_BUDGET_BYTES, Stager, WORK_PER_CHECK};
 use crate::tls::TlsSession;
 use bytes::Bytes;
 use mio::net::TcpStream;
@@ -15,11 +15,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A connection whose messages take longer than this to stage makes room for others, and goes on in
+/// A connection whose commands take longer than this makes room for others, and goes on in
 /// the next pass: one message can go to thousands of subscribers.
 const TURN: Duration = Duration::from_millis(2);
 /// The bytes staged between two checks of the turn's clock.
 const TURN_CHECK_BYTES: usize = 64 * 1024;
+/// The work that every command counts as. Reading the clock costs about as much as a small message.
+const COMMAND_WORK: usize = WORK_PER_CHECK / 64;
+/// The further work of a command that is no message, such as a login or a subscription.
+const CONTROL_WORK: usize = WORK_PER_CHECK / 8;
 
 /// Bytes that arrived, behind what was carried over.
 pub struct Input<'a> {
@@ -90,11 +94,19 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Whether it is time for other connections.
-    fn is_over(&mut self, staged_bytes: usize, clock: impl FnOnce() -> Instant) -> bool {
-        if staged_bytes.saturating_sub(self.checked_at_bytes) < TURN_CHECK_BYTES {
+    /// Whether it is time for other connections. Resets `work` when it reads the clock.
+    #[inline]
+    fn is_over(
+        &mut self,
+        staged_bytes: usize,
+        work: &mut usize,
+        clock: impl FnOnce() -> Instant,
+    ) -> bool {
+        let new_bytes = staged_bytes.saturating_sub(self.checked_at_bytes);
+        if new_bytes < TURN_CHECK_BYTES && *work < WORK_PER_CHECK {
             return false;
         }
+        *work = 0;
         self.checked_at_bytes = staged_bytes;
         let now = clock();
         now.duration_since(*self.began.get_or_insert(now)) >= TURN
@@ -232,11 +244,12 @@ impl<'a> Io<'a> {
     }
 
     /// Hands over if much has been staged. Returns whether this connection may go on: not if a
-    /// destination is full, or others have waited long enough.
+    /// destination is full, or others have waited long enough. Call it after every message.
     #[inline]
     pub fn within_budget(&mut self) -> bool {
         let staged = self.stager.staged_bytes();
-        if self.turn.is_over(staged, Instant::now) {
+        self.stager.charge(COMMAND_WORK);
+        if self.turn.is_over(staged, &mut self.stager.work, Instant::now) {
             return false;
         }
         if staged < STAGING_BUDGET_BYTES {
@@ -244,6 +257,12 @@ impl<'a> Io<'a> {
         }
         self.hand_over_now();
         self.hand_over.heavy.is_empty() && !self.stager.has_full_sinks()
+    }
+
+    /// Like [`Io::within_budget`], after a command that is no message.
+    pub fn within_budget_after_control(&mut self) -> bool {
+        self.stager.charge(CONTROL_WORK);
+        self.within_budget()
     }
 
     /// Hands over everything staged so far, unless it is all for this connection. Output staged for
@@ -282,12 +301,23 @@ mod tests {
         let start = Instant::now();
         let after = |millis: u64| move || start + Duration::from_millis(millis);
         let mut turn = Turn::default();
-        assert!(!turn.is_over(10, || panic!("little is not timed")));
-        assert!(!turn.is_over(TURN_CHECK_BYTES, after(0)));
-        assert!(!turn.is_over(2 * TURN_CHECK_BYTES, after(1)));
-        assert!(!turn.is_over(2 * TURN_CHECK_BYTES + 1, || panic!("nor is little more")));
+        assert!(!turn.is_over(10, &mut 0, || panic!("little is not timed")));
+        assert!(!turn.is_over(TURN_CHECK_BYTES, &mut 0, after(0)));
+        assert!(!turn.is_over(2 * TURN_CHECK_BYTES, &mut 0, after(1)));
+        assert!(!turn.is_over(2 * TURN_CHECK_BYTES + 1, &mut 0, || panic!("nor is little more")));
         // As much again, after it was handed over.
         turn.checked_at_bytes = 0;
-        assert!(turn.is_over(2 * TURN_CHECK_BYTES, after(2)));
+        assert!(turn.is_over(2 * TURN_CHECK_BYTES, &mut 0, after(2)));
+    }
+
+    #[test]
+    fn work_without_output_ends_a_turn_too() {
+        let start = Instant::now();
+        let mut turn = Turn::default();
+        for (now, is_over) in [(start, false), (start + TURN, true)] {
+            let mut work = WORK_PER_CHECK;
+            assert_eq!(turn.is_over(0, &mut work, || now), is_over);
+            assert_eq!(work, 0);
+        }
     }
 }

@@ -330,7 +330,14 @@ impl Client {
                         break;
                     }
                 }
-                Ok(Some(op)) => self.operation(&mut own, io, op, trace),
+                Ok(Some(op)) => {
+                    self.operation(&mut own, io, op, trace);
+                    if !io.is_closing() && !self.login.waits() && !io.within_budget_after_control()
+                    {
+                        more = true;
+                        break;
+                    }
+                }
                 Ok(None) => break,
                 Err(error) => {
                     if let ParseError::MaxPayload { is_hpub: true, .. } = &error {
@@ -848,7 +855,10 @@ impl Client {
 
         let memo = match memo {
             Some(memo) => Ok(memo),
-            None => fanout.matches(&self.account, p.subject),
+            None => {
+                io.stager.charge(p.subject.len());
+                fanout.matches(&self.account, p.subject)
+            }
         };
         let delivered = match &memo {
             Ok(memo) => fanout.deliver_to(
@@ -920,6 +930,7 @@ impl Client {
     /// Sends the publisher a no-responders status.
     #[cold]
     fn no_responders(&self, io: &mut Io<'_>, p: &Pub<'_>) {
+        io.stager.charge(p.reply.len());
         if let Some(sub) = self.own_subscription(p.reply) {
             encode::no_responders(io.reply(), p.reply, sub.sid(), p.subject);
         }

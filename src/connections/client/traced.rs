@@ -87,6 +87,7 @@ impl Client {
             Begun::Traced(tracer) => tracer,
         };
 
+        io.stager.charge(eventloop::WORK_PER_CHECK);
         if original != p.subject {
             tracer.mapped(p.subject);
         }

@@ -70,7 +70,13 @@ pub(super) fn read(
                 io.hand_over_others();
                 state.answer_ping(io);
             }
-            Ok(Some(op)) => link.operation(io, op),
+            Ok(Some(op)) => {
+                link.operation(io, op);
+                if !io.is_closing() && !link.waits(io) && !io.within_budget_after_control() {
+                    more = true;
+                    break;
+                }
+            }
             Ok(None) => break,
             Err(error) => state.parse_failed(io, &error),
         }

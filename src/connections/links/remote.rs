@@ -1,6 +1,6 @@
 //! The subscriptions of a peer, tracked by its connection.
 //!
-//! Subscriptions are added to an account in batches: one read causes one change of the sublist.
+//! Subscriptions are added to an account in batches, so that a read takes the sublist's lock rarely.
 
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
@@ -8,6 +8,7 @@ use crate::core::peers::link::{Link, Remote};
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
+use ::sublist::subject::subject_has_wildcard;
 use ahash::RandomState;
 use cluster::links::leafnodes::LOOP_MARK;
 use hashbrown::HashTable;
@@ -23,6 +24,9 @@ const FETCH_AGAIN: Duration = Duration::from_secs(1);
 /// The maximum number of subscriptions of a closed link that its reactor removes itself: a few
 /// milliseconds of work.
 const MAX_FORGOTTEN_IN_A_TURN: usize = 8192;
+/// The most wildcard subscriptions in a batch. Each is compared with every cached subject, and a turn
+/// cannot end within a batch.
+const MAX_BATCHED_WILDCARDS: usize = 32;
 
 /// An account that the peer has named.
 struct Known {
@@ -210,6 +214,9 @@ impl RemoteInterest {
             self.waiting_for = at;
         }
         self.waiting.push(subscription);
+        if self.waiting.len() >= MAX_BATCHED_WILDCARDS && subject_has_wildcard(what.subject) {
+            self.flush();
+        }
         self.account_at(at).is_some()
     }
 

@@ -89,6 +89,7 @@ impl LinkState {
             Begun::Traced(tracer) => tracer,
         };
 
+        io.stager.charge(eventloop::WORK_PER_CHECK);
         if original != message.shown_as() {
             tracer.mapped(message.shown_as());
         }

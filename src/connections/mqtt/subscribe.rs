@@ -138,6 +138,7 @@ impl Connection {
         if self.trace {
             trace::filters(self.shared(), "SUBSCRIBE", packet.filters, packet.packet_id);
         }
+        io.stager.charge(eventloop::WORK_PER_CHECK);
 
         let Some(session) = self.session.clone() else { return };
         let version = session.version;
@@ -584,6 +585,7 @@ impl Connection {
         if self.trace {
             trace::filters(self.shared(), "UNSUBSCRIBE", packet.filters, packet.packet_id);
         }
+        io.stager.charge(eventloop::WORK_PER_CHECK);
 
         let Some(version) = self.session.as_ref().map(|session| session.version) else { return };
         let mut codes = Vec::new();

@@ -65,7 +65,8 @@ pub(super) fn stage_message(
         } else {
             out.extend_from_slice(&message.payload_crlf[skip..]);
         }
-        stager.account(framed_sid.len() + message.payload_crlf.len());
+        let line_bytes = subject.len() + framed_sid.len() + message.reply.len();
+        stager.account(line_bytes + message.payload_crlf.len());
     }
     size
 }

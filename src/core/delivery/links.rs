@@ -168,6 +168,7 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) {
+        stager.charge(message.routed_by().len() + message.shown_as().len());
         let mut matches = std::mem::take(&mut self.scratch);
         account.sublist().match_into(message.routed_by(), &mut matches);
         matches.retain(|subscription| !mistakes_for_publish(subscription, message.shown_as()));
