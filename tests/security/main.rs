@@ -7,6 +7,7 @@ mod claims;
 mod close_reasons;
 mod extensions;
 mod import_export;
+mod large_states;
 mod latency;
 mod limits;
 mod mappings;

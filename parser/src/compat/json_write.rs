@@ -24,6 +24,22 @@ pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
     Ok(out)
 }
 
+/// Like [`to_vec`], but stops as soon as the text exceeds `max_bytes`.
+///
+/// # Errors
+/// When the text is too long, or the value's own serialisation fails.
+pub fn to_vec_within<T: Serialize + ?Sized>(
+    value: &T,
+    max_bytes: usize,
+) -> serde_json::Result<Vec<u8>> {
+    let mut out = BoundedBuffer { bytes: Vec::with_capacity(256), max_bytes };
+    value.serialize(&mut serde_json::Serializer::with_formatter(
+        &mut out,
+        Escaping(CompactFormatter),
+    ))?;
+    Ok(out.bytes)
+}
+
 /// Serialises with `indent` (blanks) per level and no newline at the end.
 ///
 /// # Errors
@@ -36,6 +52,26 @@ pub fn to_vec_indented<T: Serialize + ?Sized>(
     let formatter = Escaping(PrettyFormatter::with_indent(indent.as_bytes()));
     value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, formatter))?;
     Ok(out)
+}
+
+struct BoundedBuffer {
+    bytes: Vec<u8>,
+    max_bytes: usize,
+}
+
+impl io::Write for BoundedBuffer {
+    #[inline]
+    fn write(&mut self, more: &[u8]) -> io::Result<usize> {
+        if self.bytes.len().saturating_add(more.len()) > self.max_bytes {
+            return Err(io::Error::other(format!("more than {} bytes", self.max_bytes)));
+        }
+        self.bytes.extend_from_slice(more);
+        Ok(more.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Adds the Go server's choices for strings and numbers to a layout.
@@ -191,5 +227,11 @@ mod tests {
         let expected = "{\n  \"a\": [\n    1,\n    2\n  ],\n  \"b\": [],\n  \"c\": {},\n  \
                         \"d\": \"\\u003c\"\n}";
         assert_eq!(String::from_utf8(out).expect("text"), expected);
+    }
+
+    #[test]
+    fn a_bound_counts_the_escaped_text() {
+        assert_eq!(to_vec_within("<", 8).unwrap(), br#""\u003c""#);
+        assert!(to_vec_within("<", 7).is_err());
     }
 }

@@ -18,6 +18,9 @@ pub(crate) struct ServerTrace {
     pub hops: u32,
     /// The events, in order.
     pub events: Vec<Event>,
+    /// The number of events that did not fit. The Go server has no limit, and no such field.
+    #[serde(skip_serializing_if = "is_default")]
+    pub omitted_events: usize,
 }
 
 /// The message that is traced.

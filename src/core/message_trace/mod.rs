@@ -18,7 +18,7 @@ use crate::core::peers::ClientShared;
 use crate::core::peers::Link;
 use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
-use ::sublist::Subscription as _;
+use ::sublist::{Matches, Subscription as _};
 use events::{Detail, Event, ServerTrace, TracedRequest};
 use jetstream::{Storage, Storing};
 use parser::compat::json_write;
@@ -33,6 +33,12 @@ pub(crate) const DESTINATION: &str = "Nats-Trace-Dest";
 pub(crate) const HOP: &str = "Nats-Trace-Hop";
 /// The value of the destination header that stops further tracing.
 pub(crate) const DISABLED: &str = "trace disabled";
+/// The JSON of the events that a trace has for subscriptions and imports: enough for over a thousand.
+/// Further ones are only counted.
+const MAX_EVENT_BYTES: usize = 256 * 1024;
+/// No trace is sent to a link with more pending output. A small message can have a large trace, and
+/// its publisher on another server is not held back.
+const MAX_LINK_PENDING_BYTES: usize = 8 * 1024 * 1024;
 
 /// Returns the header block with tracing disabled, if it names a destination.
 #[inline]
@@ -131,6 +137,10 @@ pub struct Tracer {
     encoding: Encoding,
     request: TracedRequest,
     events: Vec<Event>,
+    /// What is left of [`MAX_EVENT_BYTES`].
+    room_bytes: usize,
+    /// The number of events that had no room.
+    omitted_events: usize,
     /// The subject of the subscription in the exporter's account, while the message is in one that
     /// imports it.
     imported: Option<String>,
@@ -210,9 +220,23 @@ impl Tracer {
             encoding,
             request: TracedRequest { header: headers.into_map(), msgsize: size },
             events: vec![Event::now(ingress)],
+            room_bytes: MAX_EVENT_BYTES,
+            omitted_events: 0,
             imported: None,
             storing: None,
         }))
+    }
+
+    /// Records an event of which one message can have any number, if there is room for it.
+    fn record(&mut self, detail: impl FnOnce(&Tracer) -> Detail) {
+        if self.room_bytes == 0 {
+            self.omitted_events += 1;
+            return;
+        }
+        let event = Event::now(detail(self));
+        let json = json_write::to_vec_within(&event, self.room_bytes);
+        self.room_bytes = json.map_or(0, |json| self.room_bytes - json.len());
+        self.events.push(event);
     }
 
     /// Records that the message was refused.
@@ -229,9 +253,8 @@ impl Tracer {
 
     /// Records that the message crosses into an importing account, through a subscription to `of`.
     pub fn exported(&mut self, importer: &str, to: &[u8], of: &[u8]) {
-        let acc = importer.to_owned();
-        self.imported = Some(text(of));
-        self.events.push(Event::now(Detail::StreamExport { acc, to: text(to) }));
+        self.record(|_| Detail::StreamExport { acc: importer.to_owned(), to: text(to) });
+        self.imported = (self.room_bytes > 0).then(|| text(of));
     }
 
     /// Records that delivery has returned to the exporting account.
@@ -241,9 +264,11 @@ impl Tracer {
 
     /// Records a request to a service of another account.
     pub fn requested(&mut self, exporter: &str, from: &[u8], to: &[u8]) {
-        let detail =
-            Detail::ServiceImport { acc: exporter.to_owned(), from: text(from), to: text(to) };
-        self.events.push(Event::now(detail));
+        self.record(|_| Detail::ServiceImport {
+            acc: exporter.to_owned(),
+            from: text(from),
+            to: text(to),
+        });
     }
 
     /// Records a request to a service of the system account, which does not allow tracing. Returns
@@ -263,16 +288,16 @@ impl Tracer {
         undelivered: Option<Undelivered>,
     ) {
         let other = account.id != self.account.id;
-        self.events.push(Event::now(Detail::Egress {
+        self.record(|tracer| Detail::Egress {
             kind: kind_number(Kind::Client),
             cid: client.cid,
             name: client.with_details(|d| d.name.to_string()),
             hop: String::new(),
             acc: if other { account.name.clone() } else { String::new() },
-            sub: self.imported.clone().unwrap_or_else(|| text(subscription.subject())),
+            sub: tracer.imported.clone().unwrap_or_else(|| text(subscription.subject())),
             queue: subscription.queue().map(text).unwrap_or_default(),
             error: undelivered.map_or("", Undelivered::text),
-        }));
+        });
     }
 
     /// Allocates the hop id of the next server that gets the message.
@@ -342,19 +367,35 @@ impl Tracer {
     }
 
     /// Builds the trace for the account's internal client to publish. Returns `None` without a
-    /// system account, which disables tracing.
+    /// system account, which disables tracing, and if the trace cannot be delivered.
     pub fn finish(self, server: &ServerCore) -> Option<Trace> {
+        if !self.is_deliverable() {
+            return None;
+        }
+
         let stamp = ServerInfo::stamp(server, server.events()?.next_seq());
         let message = ServerTrace {
             server: stamp,
             request: self.request,
             hops: self.hops,
             events: self.events,
+            omitted_events: self.omitted_events,
         };
         // Plain structures in memory always serialise.
         let body = json_write::to_vec(&message).unwrap_or_default();
         let (header, body) = self.encoding.encode(body);
         Some(Trace { account: self.account, destination: self.destination, header, body })
+    }
+
+    /// Whether the destination has a receiver, and none behind a congested link.
+    fn is_deliverable(&self) -> bool {
+        let mut matches: Matches<Arc<Subscription>> = Matches::new();
+        self.account.sublist().match_into(self.destination.as_bytes(), &mut matches);
+        let members = matches.queues().iter().flat_map(|group| group.members());
+        let mut links = matches.plain().iter().chain(members).filter_map(|found| found.link());
+
+        (!matches.is_empty() || self.account.gateway_replies.any())
+            && links.all(|link| link.egress.pending_bytes() <= MAX_LINK_PENDING_BYTES)
     }
 }
 

@@ -1,0 +1,62 @@
+//! A large state times a large request: a tenant builds many long subscriptions, and asks for what
+//! visits all of them. What comes back is bounded, and another account is served.
+
+use serde_json::{Value, json};
+use support::{Server, Wire};
+
+const ACCOUNTS: &str = "accounts {
+    A { users: [{user: tenant, password: x}] }
+    B { users: [{user: bystander, password: x}] }
+}";
+
+/// Logs in with a subscription to `inbox`.
+fn connect(server: &Server, user: &str, name: &str) -> Wire {
+    let options = format!(r#""user":"{user}","pass":"x","headers":true,"name":"{name}""#);
+    let mut wire = server.client(&options);
+    wire.send("SUB inbox inbox\r\n");
+    wire
+}
+
+/// A text that fits into a control line, and takes 18,000 bytes in JSON.
+fn long_text() -> String {
+    "<".repeat(3_000)
+}
+
+/// A connection of the tenant with a long name, and `count` subscriptions to `subject`.
+fn subscriber(server: &Server, subject: &str, count: usize) -> Wire {
+    let mut wire = connect(server, "tenant", &long_text());
+    wire.send("UNSUB inbox\r\n");
+    for sid in 0..count {
+        wire.send(format!("SUB {subject} {sid}\r\n"));
+    }
+    wire.expect_nothing();
+    wire
+}
+
+fn request(wire: &mut Wire, subject: &str, body: &Value) -> Value {
+    let body = body.to_string();
+    wire.send(format!("PUB {subject} inbox {}\r\n{body}\r\n", body.len()));
+    serde_json::from_slice(&wire.message().1).expect("JSON")
+}
+
+fn assert_bystander_is_served(server: &Server) {
+    let mut bystander = connect(server, "bystander", "");
+    assert_eq!(request(&mut bystander, "$SYS.REQ.USER.INFO", &json!({}))["data"]["account"], "B");
+}
+
+#[test]
+fn a_trace_counts_the_subscriptions_that_it_has_no_room_for() {
+    let server = Server::start(ACCOUNTS);
+    let _subscriber = subscriber(&server, "s", 1_000);
+    let mut tenant = connect(&server, "tenant", "");
+
+    let header = "NATS/1.0\r\nNats-Trace-Dest: inbox\r\nNats-Trace-Only: true\r\n\r\n";
+    tenant.send(format!("HPUB s {0} {0}\r\n{header}\r\n", header.len()));
+    let (_, body) = tenant.message();
+    assert!(body.len() < 300_000, "{} bytes", body.len());
+
+    let trace: Value = serde_json::from_slice(&body).expect("JSON");
+    let shown = trace["events"].as_array().expect("events").len();
+    assert_eq!(trace["omitted_events"], 1_001 - shown);
+    assert_bystander_is_served(&server);
+}
