@@ -8,12 +8,14 @@
 //! Its tests need the kinds of connections, and are therefore one layer up, in
 //! `connections/tests.rs`.
 
+mod conversions;
 mod encoding;
 mod fallback;
 mod imports;
 mod links;
 mod overflow;
 mod owned;
+mod queues;
 mod replies;
 mod subjects;
 
@@ -30,10 +32,12 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _};
 use bytes::Bytes;
 use cluster::links::forwarding::{Served, Side, Source, serve_group, takes};
+use conversions::Conversions;
 use encoding::stage_message;
 use eventloop::Stager;
-use links::{ForwardedTraffic, LinkTargets, add_link, member, target};
+use links::{ForwardedTraffic, LinkTargets, add_link, target};
 use parser::encode::decimal;
+use queues::QueueLookups;
 use std::sync::Arc;
 
 /// Payloads above this are staged as slices of the read block instead of being copied.
@@ -315,6 +319,8 @@ pub struct Fanout {
     pub trace: bool,
     /// The trace of the message being delivered, if it is traced.
     pub tracer: Option<Box<Tracer>>,
+    /// What MQTT connections have got of the message being delivered.
+    pub(crate) conversions: Conversions,
     /// Deliveries by this thread in the publishers' accounts, since the last `take_traffic`.
     traffic: TrafficBatch,
     /// Deliveries in other accounts through service imports, which those accounts have already
@@ -342,6 +348,7 @@ impl Fanout {
             drop_when_gated,
             trace: false,
             tracer: None,
+            conversions: Conversions::default(),
             traffic: TrafficBatch::default(),
             elsewhere: TrafficBatch::default(),
             forwarded: ForwardedTraffic::default(),
@@ -525,6 +532,9 @@ impl Fanout {
     ) -> Delivered {
         // Receivers that do not take the message stage nothing, and a gateway matches the reply.
         stager.charge(matched.slots() / SLOTS_PER_WORK + message.reply.len());
+        if self.hops.is_empty() {
+            self.conversions.reset();
+        }
 
         if account.gateway_replies.any()
             && !matches!(origin.kind, Kind::Router | Kind::Gateway)
@@ -593,17 +603,20 @@ impl Fanout {
             }
         }
 
-        for group in matched.queues() {
-            any |= self.serve_queue_group(
-                stager,
-                account,
-                matched,
-                group,
-                origin,
-                message,
-                &mut *share,
-                &mut links,
-            );
+        if !matched.queues().is_empty() {
+            let lookups = QueueLookups::new(origin.queues, matched.plain());
+            for group in matched.queues() {
+                any |= self.serve_queue_group(
+                    stager,
+                    account,
+                    &lookups,
+                    group,
+                    origin,
+                    message,
+                    &mut *share,
+                    &mut links,
+                );
+            }
         }
 
         // Links come last, so that each gets one copy with all the queue groups chosen for it.
@@ -622,7 +635,7 @@ impl Fanout {
         &mut self,
         stager: &mut Stager,
         account: &Account,
-        matched: &Matches<Arc<Subscription>>,
+        lookups: &QueueLookups<'_>,
         group: &'m ::sublist::QueueGroup<Arc<Subscription>>,
         origin: &Origin<'_>,
         message: &Message<'_>,
@@ -634,7 +647,7 @@ impl Fanout {
         // message had there.
         let chosen = from_link && !origin.redirected && self.hops.is_empty();
         let all_count = origin.mapped && origin.queues.is_empty();
-        if chosen && !all_count && !origin.queues.contains(&group.name()) {
+        if chosen && !all_count && !lookups.is_chosen(group.name()) {
             return false;
         }
 
@@ -669,14 +682,6 @@ impl Fanout {
             }
             Destination::Link(_) => false,
         };
-        let has_plain = |sub: &'m Arc<Subscription>| {
-            let Destination::Link(remote) = &sub.to else { return false };
-            let is_same = |plain: &Arc<Subscription>| match &plain.to {
-                Destination::Link(other) => Arc::ptr_eq(&other.link, &remote.link),
-                _ => false,
-            };
-            matched.plain().iter().any(is_same)
-        };
 
         let source = origin.source();
         match serve_group(
@@ -684,9 +689,9 @@ impl Fanout {
             members,
             start,
             seed,
-            |sub| member(sub, message, exports),
+            |sub| lookups.member(sub, members.len(), message, exports),
             deliver,
-            has_plain,
+            |sub| lookups.has_plain(sub),
         ) {
             Served::Here => true,
             Served::Nobody => false,

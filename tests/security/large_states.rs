@@ -2,6 +2,7 @@
 //! visits all of them. What comes back is bounded, and another account is served.
 
 use serde_json::{Value, json};
+use support::mqtt_wire::{Device, Hello};
 use support::{Server, Wire};
 
 const ACCOUNTS: &str = "accounts {
@@ -59,4 +60,23 @@ fn a_trace_counts_the_subscriptions_that_it_has_no_room_for() {
     let shown = trace["events"].as_array().expect("events").len();
     assert_eq!(trace["omitted_events"], 1_001 - shown);
     assert_bystander_is_served(&server);
+}
+
+#[test]
+fn a_large_header_is_converted_once_for_the_overlapping_filters_of_a_device() {
+    let server = Server::start(
+        "server_name: s\njetstream { store_dir: store }\nmqtt { listen: \"127.0.0.1:-1\" }",
+    );
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    device.subscribe(&[("a/b", 0), ("a/+", 0), ("+/b", 0)]);
+    // This waits until the SUBSCRIBE holds no live messages back any more.
+    device.unsubscribe(&["other"]);
+
+    let mut publisher = server.client(r#""headers":true"#);
+    for (fields, copies) in [(50_000, 1), (100, 3)] {
+        let header = format!("NATS/1.0\r\n{}\r\n", "k: v\r\n".repeat(fields));
+        publisher.send(format!("HPUB a.b {0} {0}\r\n{header}\r\n", header.len()));
+        publisher.expect_nothing();
+        assert_eq!(device.drain().len(), copies);
+    }
 }

@@ -128,9 +128,9 @@ fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     if !ack.starts_with(b"$JS.ACK.") {
         return None;
     }
-    let at = memchr::memchr_iter(b'@', ack).find(|at| {
-        ack.get(..*at).is_some_and(|before| memchr::memchr_iter(b'.', before).count() >= 8)
-    })?;
+    // The names of stream and consumer may contain `@` too.
+    let eighth_dot = memchr::memchr_iter(b'.', ack).nth(7)?;
+    let at = eighth_dot + memchr::memchr(b'@', ack.get(eighth_dot..)?)?;
     let at = reply.len() - ack.len() + at;
     let (before, shown) = (reply.get(..at)?, reply.get(at + 1..)?);
     (!shown.is_empty()).then_some((before, shown))

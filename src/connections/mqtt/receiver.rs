@@ -35,6 +35,8 @@ const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 /// A device's consumers wait while it has more unwritten bytes. Each of its filters has a consumer
 /// with a window of its own, which counts only messages.
 const MAX_UNWRITTEN_BYTES: usize = 2 * 1024 * 1024;
+/// So many bytes of subjects and headers count as one unit of [work](Stager::charge).
+const CONVERTED_BYTES_PER_WORK: usize = 32;
 
 /// Request kind: a QoS 1 message is stored. The kind is the first byte of the reply subject's last
 /// token.
@@ -224,8 +226,9 @@ impl Outgoing<'_> {
         // Header properties do not outlive the callback, so encode them one by one and write the
         // total length last.
         let mut all = body.split_off(length_bytes(&body));
+        let mut one = Vec::new();
         message::properties(self.header, |property| {
-            let mut one = Vec::new();
+            one.clear();
             put_properties(&mut one, &[property]);
             all.extend_from_slice(one.get(length_bytes(&one)..).unwrap_or_default());
         });
@@ -337,7 +340,9 @@ fn live(
     share: Share<'_>,
 ) -> bool {
     let client = &session.client;
-    if fanout.drop_when_gated && client.egress.is_gated() {
+    if (fanout.drop_when_gated && client.egress.is_gated())
+        || !fanout.conversions.has_room(client.cid)
+    {
         return false;
     }
     if filter.reserved && message.shown_as().first() == Some(&b'$') {
@@ -353,6 +358,13 @@ fn live(
     }
 
     let (header, payload) = parts(message);
+    let is_unwanted_echo = origin.id == client.cid && filter.has(NO_LOCAL);
+    if !is_unwanted_echo {
+        let bytes = message.shown_as().len() + message.reply.len() + header.len();
+        fanout.conversions.record(client.cid, bytes);
+        stager.charge(bytes / CONVERTED_BYTES_PER_WORK);
+    }
+
     let published = message::published(header);
     let (qos, retained) = published.map_or((QoS::AtMostOnce, false), |p| (p.qos, p.retain));
     if qos > QoS::AtMostOnce
@@ -362,13 +374,14 @@ fn live(
         // Its consumer delivers it, if it was stored in this account.
         return true;
     }
-    if origin.id == client.cid && filter.has(NO_LOCAL) {
+    if is_unwanted_echo {
         return false;
     }
 
     let certificate = sparkplug::certificate(message.shown_as());
     let renewed = (certificate == Some(Certificate::Death))
         .then(|| Bytes::from(sparkplug::with_time(payload, now_millis())));
+    fanout.conversions.record(client.cid, renewed.as_ref().map_or(0, Bytes::len));
     let payload = renewed.as_deref().unwrap_or(payload);
     let packet = Outgoing {
         subject: message.shown_as(),

@@ -20,7 +20,7 @@ struct Held {
     packets: Vec<u8>,
     /// The subjects of held messages that are also retained, whose retained copy must not be sent
     /// as well.
-    retained: Vec<Box<[u8]>>,
+    retained: BTreeSet<Box<[u8]>>,
 }
 
 /// The requests that JetStream has to confirm, by number. One may get several replies, from the
@@ -124,8 +124,12 @@ impl Session {
     pub fn held(&self, retained: Option<&[u8]>, put: impl FnOnce(&mut Vec<u8>)) -> bool {
         match &mut *self.held.lock() {
             Some(held) if held.packets.len() < MAX_HELD_BYTES => {
+                let before = held.packets.len();
                 put(&mut held.packets);
-                held.retained.extend(retained.map(Box::from));
+                // Only the packets bound the subjects, and one that is too large is not written.
+                if held.packets.len() > before {
+                    held.retained.extend(retained.map(Box::<[u8]>::from));
+                }
                 true
             }
             _ => false,
@@ -135,7 +139,7 @@ impl Session {
     /// Whether the retained message of that subject, or a newer one, is held back.
     pub fn holds_retained(&self, subject: &[u8]) -> bool {
         let held = self.held.lock();
-        held.as_ref().is_some_and(|held| held.retained.iter().any(|other| **other == *subject))
+        held.as_ref().is_some_and(|held| held.retained.contains(subject))
     }
 
     /// Appends the held packets. Hand them over and call again until it returns `false`, which ends

@@ -15,6 +15,8 @@ use std::collections::VecDeque;
 
 /// The maximum number of requests in flight for one SUBSCRIBE.
 const MAX_OPEN: usize = 64;
+/// A list is requested only while fewer requests are in flight: each may name all retained messages.
+const MAX_OPEN_FOR_LIST: usize = 4;
 /// The size at which a batch of messages is passed to the connection.
 const BATCH_BYTES: usize = 64 * 1024;
 /// The maximum number of batches that the connection may have outstanding.
@@ -72,6 +74,9 @@ impl RetainedMessages {
         }
         if let Some((at, subject)) = self.subjects.pop_front() {
             return Some((Purpose::Retained(at), api::load_last(RETAINED, &subject)));
+        }
+        if open >= MAX_OPEN_FOR_LIST {
+            return None;
         }
         let (at, filter, offset) = self.lists.pop_front()?;
         let request = api::stream_subjects(RETAINED, &filter, offset);
@@ -147,5 +152,19 @@ impl RetainedMessages {
         self.ready_bytes = 0;
         self.batches += usize::from(!done);
         Some((std::mem::take(&mut self.ready), done))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_filters_are_listed_at_a_time() {
+        let mut messages = RetainedMessages::default();
+        messages.begin((0..MAX_OPEN).map(|at| (at, "*")));
+        let open = (0..MAX_OPEN).take_while(|open| messages.next_request(*open).is_some()).count();
+        assert_eq!(open, MAX_OPEN_FOR_LIST);
+        assert!(messages.next_request(open - 1).is_some());
     }
 }
