@@ -293,6 +293,45 @@ mod delivery {
     }
 }
 
+/// What a tenant can put into the trie and the match caches.
+mod matching {
+    use super::*;
+    use crate::core::delivery::Fanout;
+
+    #[test]
+    fn neither_client_nor_leafnode_gets_a_wildcard_subscription_of_over_255_tokens() {
+        for (stars, is_accepted) in [(254, true), (255, false)] {
+            let mut rig = Rig::new("leafnodes { port: 1 }");
+            let prefix = "*.".repeat(stars);
+            let hello = format!("CONNECT {{\"name\":\"edge\"}}\r\nLS+ {prefix}leaf\r\n");
+            let leaf = rig.connect(Listener::Leaf, &hello);
+            let client = rig.client(&format!("SUB {prefix}client 1\r\n"));
+            assert!(rig.is_open(leaf) && rig.is_open(client));
+
+            let account = rig.server.core().global_account();
+            for last in ["leaf", "client"] {
+                let subject = "a.".repeat(stars) + last;
+                assert_eq!(account.has_interest(subject.as_bytes()), is_accepted);
+            }
+        }
+    }
+
+    #[test]
+    fn long_subjects_fill_neither_match_cache() {
+        let rig = Rig::new("");
+        let account = rig.server.core().global_account();
+        let mut fanout = Fanout::new(1, false);
+        let mut subject = vec![b'a'; 1 << 20];
+        let mut entries = Vec::new();
+        for number in 0..80 {
+            subject[0] = b'A' + number;
+            entries.extend(fanout.matches(account, &subject).map(|entry| Arc::downgrade(&entry)));
+        }
+        assert!(entries.iter().filter(|entry| entry.strong_count() > 0).count() <= 64);
+        assert_eq!(account.sublist().cache_count(), 0);
+    }
+}
+
 /// What a shard avoids for each message, because other shards would do the same to the same cache
 /// line.
 mod shards {

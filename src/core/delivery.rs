@@ -45,6 +45,14 @@ use std::sync::Arc;
 pub const SHARE_ABOVE_BYTES: usize = 8 * 1024;
 /// Entries of a reactor's match cache; a power of two.
 const CACHE_ENTRIES: usize = 4096;
+/// A thread empties its match caches when it has put this much into them: one result can have all
+/// subscriptions of an account.
+const CACHE_BYTES: usize = 64 * 1024 * 1024;
+/// What a queue group takes in a cached result, besides its slots.
+const CACHED_GROUP_BYTES: usize = 64;
+/// Longer subjects stay out of the sublist's cache, which every change of a wildcard subscription
+/// reads completely.
+const MAX_SHARED_SUBJECT_BYTES: usize = 256;
 /// The slots that are searched for stale entries whenever a lookup meets one; a power of two.
 const SWEPT_SLOTS: usize = 32;
 /// How often a thread empties its match caches.
@@ -305,6 +313,8 @@ pub struct Fanout {
     next_swept: usize,
     /// When the caches are next emptied, in the server's ticks.
     caches_expire: u64,
+    /// What was put into the caches since they were emptied, including replaced entries.
+    cached_bytes: usize,
     random: u64,
     scratch: Matches<Arc<Subscription>>,
     /// The services of other accounts that the message has come through.
@@ -340,6 +350,7 @@ impl Fanout {
             inboxes: replies::InboxCache::default(),
             next_swept: 0,
             caches_expire: CACHE_LIFETIME_MS,
+            cached_bytes: 0,
             random: seed | 1,
             scratch: Matches::new(),
             hops: Vec::new(),
@@ -411,7 +422,14 @@ impl Fanout {
 
         // Read before matching: a change that comes after makes the entry stale, never wrong.
         let generation = account.sublist().generation();
-        let matches = account.sublist().match_hashed(hash, subject);
+        let matches = if subject.len() <= MAX_SHARED_SUBJECT_BYTES {
+            account.sublist().match_hashed(hash, subject)
+        } else {
+            let mut matches = Matches::new();
+            account.sublist().match_hashed_into(hash, subject, &mut matches);
+            Arc::new(matches)
+        };
+        self.make_room_for(subject, &matches);
         self.slot_tags[at] = SlotTags { cached: tag, candidate: tag };
 
         // Reuse the memory of the old entry, unless a connection still holds it.
@@ -428,6 +446,17 @@ impl Fanout {
         let subject = subject.to_vec();
         slot.insert(Arc::new(CachedMatch { account: account.id, generation, subject, matches }))
             .clone()
+    }
+
+    /// Counts a result that is about to be cached, and empties the caches first if they are full.
+    fn make_room_for(&mut self, subject: &[u8], matches: &Matches<Arc<Subscription>>) {
+        let bytes = subject.len()
+            + matches.slots() * size_of::<Arc<Subscription>>()
+            + matches.queues().len() * CACHED_GROUP_BYTES;
+        if self.cached_bytes + bytes > CACHE_BYTES {
+            self.clear_caches();
+        }
+        self.cached_bytes += bytes;
     }
 
     /// Drops the account's stale entries from the next slots of both caches. A subject that is never
@@ -456,8 +485,9 @@ impl Fanout {
     #[cold]
     pub fn clear_caches(&mut self) {
         self.count_replies();
-        self.inboxes = replies::InboxCache::default();
+        self.inboxes.clear();
         self.cache.fill(None);
+        self.cached_bytes = 0;
     }
 
     /// Delivers to everyone who matches in the account.

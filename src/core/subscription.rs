@@ -5,9 +5,21 @@ use crate::core::internal::Endpoint;
 use crate::core::peers::ClientShared;
 use crate::core::peers::mqtt::MqttReceiver;
 use crate::core::peers::{Link, Remote};
+use ::sublist::subject::{num_tokens, subject_has_wildcard};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
+
+/// The most tokens of a client's or leafnode's subscription with wildcards; also the highest value of
+/// `max_subscription_tokens`. Each token takes a node of the trie, and one match may visit all nodes.
+const MAX_WILDCARD_TOKENS: usize = 255;
+
+/// Whether a subject has wildcards, and more tokens than a tenant may subscribe to.
+pub(crate) fn is_too_deep(subject: &[u8]) -> bool {
+    subject.len() > MAX_WILDCARD_TOKENS
+        && num_tokens(subject) > MAX_WILDCARD_TOKENS
+        && subject_has_wildcard(subject)
+}
 
 /// The destination of a subscription's messages.
 pub enum Destination {

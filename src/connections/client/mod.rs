@@ -32,7 +32,7 @@ use crate::core::delivery::{CachedMatch, Fanout, Kind, Message, Origin, RoutedSu
 use crate::core::message_trace::trigger::may_request;
 use crate::core::peers::ClientShared;
 use crate::core::server::Settings;
-use crate::core::subscription::{Destination, Subscription};
+use crate::core::subscription::{Destination, Subscription, is_too_deep};
 use ::sublist::Subscription as _;
 use ::sublist::subject::is_valid_literal_subject;
 use bytes::Bytes;
@@ -574,7 +574,7 @@ impl Client {
 
     fn has_too_many_tokens(&self, subject: &[u8]) -> bool {
         let max = self.shared.server.settings().max_subscription_tokens;
-        max > 0 && memchr::memchr_iter(b'.', subject).count() >= max
+        (max > 0 && memchr::memchr_iter(b'.', subject).count() >= max) || is_too_deep(subject)
     }
 
     fn is_at_subscription_limit(&self) -> bool {

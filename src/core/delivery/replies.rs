@@ -30,6 +30,11 @@ pub(super) struct InboxCache {
 }
 
 impl InboxCache {
+    /// Drops all entries. The slots stay, because a delivery under way returns its entry to one.
+    pub(super) fn clear(&mut self) {
+        self.slots.fill_with(|| None);
+    }
+
     /// Drops the account's stale entries in `slots`.
     pub(super) fn drop_stale(&mut self, slots: Range<usize>, account: &Account) {
         for slot in self.slots.get_mut(slots).into_iter().flatten() {
@@ -112,6 +117,7 @@ impl Fanout {
                 self.sweep(account);
             }
             entry.renew(account, inbox, message.routed_by());
+            self.make_room_for(inbox, &entry.matches);
         }
 
         let delivered = if !entry.is_uniform {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::OwnedMessage;
+use crate::core::subscription::is_too_deep;
 use cluster::links::gateways::replies::routed_reply;
 use jetstream::reserved::Sender;
 use parser::compat::quote::quote_bytes;
@@ -27,6 +28,12 @@ impl Leaf {
                 return;
             }
             return self.violation(io, "Subscription", what.subject);
+        }
+
+        if is_too_deep(what.subject) {
+            // The link stays: a Go server accepts such a subscription from its clients.
+            let text = "Subscription ignored: too many tokens";
+            return self.shared.limited_warn(text, format_args!("{text}"));
         }
 
         let max = established.max_subscriptions;
