@@ -23,11 +23,12 @@ const STEP: usize = 4096;
 /// A response: the original reply subject, and the subject that the responder publishes it to.
 type AwaitedReply = (Arc<[u8]>, Box<[u8]>);
 
-/// The awaited responses, each with the responding account.
+/// The awaited responses, each with the responding account and its [bytes](Response::bytes).
 #[derive(Default)]
 pub(super) struct ReplyIndex {
-    responses: Mutex<BTreeMap<AwaitedReply, Arc<Account>>>,
+    responses: Mutex<BTreeMap<AwaitedReply, (Arc<Account>, usize)>>,
     count: AtomicUsize,
+    bytes: AtomicUsize,
 }
 
 impl ReplyIndex {
@@ -35,20 +36,30 @@ impl ReplyIndex {
     pub(super) fn add(&self, response: &Response, subject: &[u8]) {
         let reply = (response.reply.clone(), subject.into());
         let mut responses = self.responses.lock();
-        responses.insert(reply, response.responder.clone());
+        let bytes = response.bytes();
+        let replaced = responses.insert(reply, (response.responder.clone(), bytes));
+        let freed = replaced.map_or(0, |(_, bytes)| bytes);
+        self.bytes.store(self.bytes() + bytes - freed, Ordering::Relaxed);
         self.count.store(responses.len(), Ordering::Relaxed);
     }
 
     /// Removes an awaited response.
     pub(super) fn remove(&self, response: &Response, subject: Box<[u8]>) {
         let mut responses = self.responses.lock();
-        responses.remove(&(response.reply.clone(), subject));
+        if let Some((_, freed)) = responses.remove(&(response.reply.clone(), subject)) {
+            self.bytes.store(self.bytes() - freed, Ordering::Relaxed);
+        }
         self.count.store(responses.len(), Ordering::Relaxed);
     }
 
     /// The number of awaited responses.
     pub(super) fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
+    }
+
+    /// The bytes of the awaited responses.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
     }
 
     /// Scans at most `limit` entries after `after` for reply subjects that match `subject`. Returns
@@ -69,7 +80,9 @@ impl ReplyIndex {
         let responses = self.responses.lock();
         let mut found = Vec::new();
         let mut last: Option<&AwaitedReply> = None;
-        for (looked_at, (response, by)) in responses.range((from, Bound::Unbounded)).enumerate() {
+        for (looked_at, (response, (by, _))) in
+            responses.range((from, Bound::Unbounded)).enumerate()
+        {
             let reply = &*response.0;
             let is_behind = if is_literal { reply != subject } else { !reply.starts_with(prefix) };
             if is_behind {

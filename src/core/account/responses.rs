@@ -10,6 +10,7 @@ use super::expiry::Expiry;
 use super::import_export::ServiceExport;
 use super::{Account, DIGITS};
 use crate::base::config::options::account::ResponseType;
+use crate::core::latency::sampling::header_bytes;
 use crate::core::latency::{MissingReply, Tracked};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -24,6 +25,9 @@ pub const REPLY_PREFIX: &[u8] = b"_R_.";
 /// pile up until they expire. A request is not delivered if its account already awaits more
 /// responses than the table has room left, so that some room always remains for other accounts.
 const MAX_RESPONSES: usize = 1 << 20;
+/// The most [bytes](Response::bytes) of all responses that one account awaits. With usual inboxes,
+/// [`MAX_RESPONSES`] is reached first.
+const MAX_AWAITED_BYTES: usize = 32 * 1024 * 1024;
 /// The maximum number of responses shown to monitoring; copying more would lock reactors out of the
 /// table for too long.
 const MAX_SHOWN: usize = 1 << 16;
@@ -91,6 +95,11 @@ impl Response {
         }
     }
 
+    /// The memory whose size the requestor chooses.
+    pub(super) fn bytes(&self) -> usize {
+        self.reply.len() + self.tracked.as_ref().map_or(0, |tracked| header_bytes(tracked.header()))
+    }
+
     fn deadline(&self) -> Instant {
         self.since + self.export.response_threshold
     }
@@ -151,7 +160,9 @@ impl Responses {
         let recorded = {
             let mut waiting = self.waiting.lock();
             // The requestor's count already includes this response.
-            if requestor.reply_index.len() > self.max.saturating_sub(waiting.len()) {
+            if requestor.reply_index.len() > self.max.saturating_sub(waiting.len())
+                || requestor.reply_index.bytes() > MAX_AWAITED_BYTES
+            {
                 Err(response)
             } else {
                 Ok(waiting.insert(subject.as_slice().into(), response))
@@ -398,5 +409,19 @@ mod tests {
         assert!(table.take(&two).is_none() && table.take(&one).is_some());
         assert_eq!(table.expire(at(19)), None);
         assert!(table.is_empty());
+    }
+
+    #[test]
+    fn long_reply_subjects_are_bounded_by_their_bytes() {
+        let (greedy, table) = (account(), table());
+        let (now, export) = (Instant::now(), export(ResponseType::Singleton));
+        let reply = vec![b'r'; MAX_AWAITED_BYTES / 32];
+        let response = Response::new(&greedy, &account(), &reply, &export, now);
+        for _ in 0..2 {
+            let accepted = (0..40).filter_map(|random| table.expect(response.clone(), random));
+            assert_eq!(accepted.count(), 32);
+            expect(&table, ResponseType::Singleton, 99, now);
+            table.clear();
+        }
     }
 }

@@ -19,6 +19,8 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// Reply subjects tracked for one connection. Requests that are never answered would otherwise
 /// pile up for as long as their grants last; beyond this bound a request cannot be answered.
 const MAX_REPLIES: usize = 1 << 20;
+/// The bytes of the reply subjects tracked for one connection.
+const MAX_REPLY_BYTES: usize = 16 * 1024 * 1024;
 
 /// A reply subject that may be published to.
 struct AllowedReply {
@@ -35,6 +37,8 @@ pub struct DeliveryFilter {
     /// subscription under other subjects than its own.
     checks_allowed: bool,
     replies: HashMap<Box<[u8]>, AllowedReply>,
+    /// The bytes of the keys of `replies`.
+    reply_bytes: usize,
     deliveries_since_prune: u32,
     last_prune: Option<Instant>,
 }
@@ -52,6 +56,7 @@ impl DeliveryFilter {
             denied: None,
             checks_allowed: false,
             replies: HashMap::new(),
+            reply_bytes: 0,
             deliveries_since_prune: 0,
             last_prune: None,
         }
@@ -71,6 +76,7 @@ impl DeliveryFilter {
         if let Some(before) = before
             && delivery_filter.permissions.responses().is_some()
         {
+            delivery_filter.reply_bytes = before.reply_bytes;
             delivery_filter.replies = before.replies;
         }
         delivery_filter
@@ -114,7 +120,9 @@ impl DeliveryFilter {
         if due || self.deliveries_since_prune > PRUNE_DELIVERIES {
             self.prune(now);
         }
-        if self.replies.len() < MAX_REPLIES {
+        if self.replies.len() < MAX_REPLIES && self.reply_bytes < MAX_REPLY_BYTES {
+            // `takes_reply` has removed an earlier grant.
+            self.reply_bytes += reply.len();
             self.replies.insert(reply.into(), AllowedReply { since: now, uses: 0 });
         }
     }
@@ -128,6 +136,7 @@ impl DeliveryFilter {
         let expired = limits.expires.is_some_and(|ttl| now.duration_since(reply.since) > ttl);
         if exhausted || expired {
             self.replies.remove(subject);
+            self.reply_bytes -= subject.len();
             return false;
         }
         true
@@ -142,6 +151,7 @@ impl DeliveryFilter {
             let expired = limits.expires.is_some_and(|ttl| now.duration_since(reply.since) > ttl);
             !exhausted && !expired
         });
+        self.reply_bytes = self.replies.keys().map(|subject| subject.len()).sum();
     }
 }
 
@@ -269,5 +279,17 @@ mod tests {
         before.hold_denied();
         let permissions = before.permissions().clone();
         assert!(!DeliveryFilter::after(Some(Box::new(before)), permissions).passes(b"secret", b""));
+    }
+
+    #[test]
+    fn long_replies_are_tracked_up_to_a_size_until_they_expire() {
+        let start = Instant::now();
+        let mut s = delivery_filter(responses(1, Some(10)), &[], &[]);
+        for byte in b'a'..=b'q' {
+            s.delivered(&vec![byte; MAX_REPLY_BYTES / 16], start);
+        }
+        assert_eq!(s.replies.len(), 16);
+        s.delivered(b"later", start + Duration::from_secs(11));
+        assert_eq!((s.replies.len(), s.reply_bytes), (1, 5));
     }
 }

@@ -157,6 +157,18 @@ pub(crate) struct Measurement {
     total: i64,
 }
 
+impl Measurement {
+    fn text_bytes(&self) -> usize {
+        let responder = match &self.responder {
+            Some(Responder::Here(client)) => client.text_bytes(),
+            Some(Responder::Elsewhere(client)) => client.to_string().len(),
+            None => 0,
+        };
+        let requestor = self.requestor.as_ref().map_or(0, ClientInfo::text_bytes);
+        requestor + responder + sampling::header_bytes(&self.header)
+    }
+}
+
 /// A measurement and where it goes.
 pub struct LatencyReport {
     /// The account of the service.
@@ -167,6 +179,11 @@ pub struct LatencyReport {
 }
 
 impl LatencyReport {
+    /// The bytes of the texts that clients have chosen.
+    pub(crate) fn text_bytes(&self) -> usize {
+        self.measurement.text_bytes()
+    }
+
     /// The event, under that id.
     pub fn into_json(self, id: String) -> Vec<u8> {
         let event = Measurement { id, ..self.measurement };

@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 
 /// The most cross-server requests measured at a time; further ones are not measured.
 const MAX_REQUESTS: usize = 1 << 14;
+/// No server makes a longer reply subject for a measured request, but a leafnode may send any.
+const MAX_REPLY_BYTES: usize = 128;
 /// Replies that take longer are not measured.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The shortest time between two scans of a full table for entries that have timed out.
@@ -26,6 +28,16 @@ pub enum PartialLatency {
     Ours(LatencyReport, Vec<u8>),
     /// The responder's side: the service time, to be sent to the other server.
     Theirs(SentMeasurement),
+}
+
+impl PartialLatency {
+    /// The bytes of the texts that clients have chosen.
+    pub(crate) fn text_bytes(&self) -> usize {
+        match self {
+            PartialLatency::Ours(report, _) => report.text_bytes(),
+            PartialLatency::Theirs(sent) => sent.m2.text_bytes(),
+        }
+    }
 }
 
 /// The measurement that the responder's server sends.
@@ -77,7 +89,7 @@ pub struct Requests {
 impl Requests {
     /// Whether a reply subject says that its request is measured.
     pub fn is_measured(reply: &[u8]) -> bool {
-        reply.starts_with(b"_R_.") && reply.ends_with(b".T")
+        reply.starts_with(b"_R_.") && reply.ends_with(b".T") && reply.len() <= MAX_REPLY_BYTES
     }
 
     /// Starts timing a request that was delivered to a local client.

@@ -18,6 +18,18 @@ const B3: &str = "B3";
 const TRACE_PARENT: &str = "Traceparent";
 const TRACE_STATE: &str = "Tracestate";
 
+/// The most [bytes](header_bytes) of headers that a measurement keeps. The W3C allows half as much
+/// baggage.
+const MAX_HEADER_BYTES: usize = 16 * 1024;
+/// What a value of a header takes besides its text.
+const VALUE_BYTES: usize = 128;
+
+/// The memory that headers take.
+pub(crate) fn header_bytes(header: &HeaderMap) -> usize {
+    let names: usize = header.keys().map(String::len).sum();
+    names + header.values().flatten().map(|value| VALUE_BYTES + value.len()).sum::<usize>()
+}
+
 /// Decides whether a request is measured, and returns the headers that triggered it. `percent` is 0
 /// if only headers decide; `random` is below 100. As in the Go server, one percent too many is
 /// sampled.
@@ -25,7 +37,8 @@ pub(crate) fn sample(percent: u8, random: u64, header: &[u8]) -> Option<HeaderMa
     if percent >= 100 || (percent > 0 && random <= u64::from(percent)) {
         return Some(HeaderMap::new());
     }
-    asked_for(&canonical(header)?)
+    let shown = asked_for(&canonical(header)?)?;
+    Some(if header_bytes(&shown) <= MAX_HEADER_BYTES { shown } else { HeaderMap::new() })
 }
 
 /// The headers that ask for a measurement, if they do.
@@ -237,5 +250,11 @@ mod tests {
         assert!(sample(0, 0, b"").is_none() && sample(0, 0, b"NATS/1.0").is_none());
         let continued = by_header("Tracestate: a\r\n\tb \r\nTraceparent: 0-1-2-01\r\n").unwrap();
         assert_eq!(continued, ["Traceparent: 0-1-2-01", "Tracestate: a b"]);
+    }
+
+    #[test]
+    fn a_request_with_very_long_headers_is_measured_without_them() {
+        let lines = format!("B3: {}\r\n", "1".repeat(MAX_HEADER_BYTES));
+        assert_eq!(by_header(&lines), Some(Vec::new()));
     }
 }

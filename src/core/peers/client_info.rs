@@ -129,6 +129,12 @@ impl ClientInfo {
         account.clone_into(&mut self.svc);
     }
 
+    /// The bytes of the texts that the client has chosen.
+    pub(crate) fn text_bytes(&self) -> usize {
+        let texts = [&self.user, &self.name, &self.lang, &self.ver, &self.client_id];
+        texts.into_iter().map(String::len).sum::<usize>() + self.token.text_bytes()
+    }
+
     /// The client's account.
     pub fn account(&self) -> &str {
         &self.acc

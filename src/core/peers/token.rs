@@ -33,8 +33,15 @@ pub struct UserToken {
 impl UserToken {
     /// The memory it takes.
     pub(super) fn bytes(&self) -> usize {
-        let ShownToken { jwt, issuer_key, name_tag, tags } = &self.shown;
+        size_of::<UserToken>() + self.shown.text_bytes()
+    }
+}
+
+impl ShownToken {
+    /// The memory that its texts take.
+    pub(super) fn text_bytes(&self) -> usize {
+        let ShownToken { jwt, issuer_key, name_tag, tags } = self;
         let tags: usize = tags.iter().map(|tag| size_of::<String>() + tag.len()).sum();
-        size_of::<UserToken>() + jwt.len() + issuer_key.len() + name_tag.len() + tags
+        jwt.len() + issuer_key.len() + name_tag.len() + tags
     }
 }

@@ -60,6 +60,8 @@ pub(crate) use outgoing::PendingReply;
 /// The maximum number of events queued for the thread; more are dropped and counted. The thread
 /// drains them faster than connections can come and go, unless it is starved.
 const MAX_WAITING: usize = 1 << 17;
+/// The most bytes of names, tokens and headers in the queued events.
+const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
 /// How long a shutdown waits for its announcement to be sent.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(1);
 
@@ -99,6 +101,43 @@ pub(crate) enum Command {
     Shutdown(mpsc::Sender<()>),
 }
 
+impl Command {
+    /// The bytes of the texts that clients have chosen.
+    fn text_bytes(&self) -> usize {
+        match self {
+            Command::Connected(client) => client.text_bytes(),
+            Command::Disconnected(ended)
+            | Command::AuthError(ended)
+            | Command::AccountAuthError(ended, _) => ended.client.text_bytes(),
+            Command::Latency(report) => report.text_bytes(),
+            Command::HalfLatency(half) => half.text_bytes(),
+            _ => 0,
+        }
+    }
+}
+
+/// The commands that the thread has not taken yet.
+#[derive(Default)]
+struct Waiting {
+    commands: Vec<Command>,
+    text_bytes: usize,
+}
+
+impl Waiting {
+    /// Appends a command, and returns whether there was room for it.
+    fn push(&mut self, command: Command) -> bool {
+        let text_bytes = self.text_bytes + command.text_bytes();
+        let is_full = self.commands.len() >= MAX_WAITING || text_bytes > MAX_WAITING_BYTES;
+        // Status replies have a bound of their own, which counts on their arrival.
+        if is_full && !matches!(command, Command::Status(_)) {
+            return false;
+        }
+        self.text_bytes = text_bytes;
+        self.commands.push(command);
+        true
+    }
+}
+
 /// The result of a profile request.
 pub(crate) struct Profiled {
     /// Where the reply goes.
@@ -114,7 +153,7 @@ pub struct System {
     client: Arc<Client>,
     inbox: Arc<Inbox>,
     log: Arc<Logger>,
-    waiting: Mutex<Vec<Command>>,
+    waiting: Mutex<Waiting>,
     /// The number of other servers known.
     others: AtomicUsize,
     dropped: AtomicU64,
@@ -182,25 +221,20 @@ impl System {
         if self.ended.load(Ordering::Relaxed) {
             return;
         }
-        {
-            let mut waiting = self.waiting.lock();
-            // Status replies have a bound of their own, which counts on their arrival.
-            if waiting.len() >= MAX_WAITING && !matches!(command, Command::Status(_)) {
-                self.dropped.fetch_add(1, Ordering::Relaxed);
-                return;
-            }
-            waiting.push(command);
+        if !self.waiting.lock().push(command) {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+            return;
         }
         self.inbox.wake();
     }
 
     /// The number of events queued for the thread.
     pub fn waiting(&self) -> usize {
-        self.waiting.lock().len()
+        self.waiting.lock().commands.len()
     }
 
     fn take(&self) -> Vec<Command> {
-        std::mem::take(&mut *self.waiting.lock())
+        std::mem::take(&mut *self.waiting.lock()).commands
     }
 
     /// Whether an event on that subject is needed: it has a subscriber other than the system
