@@ -8,6 +8,13 @@ use std::time::{Duration, Instant};
 
 /// The minimum interval between scans of the tables, however short the response thresholds are.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
+/// The pause after a scan is so many times its duration, because reactors wait for the lock
+/// of a table meanwhile.
+const PAUSE_PER_SCAN: u32 = 10;
+/// The longest such pause: the process may have been suspended during the scan.
+const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// The time for the checks of ended subscriptions between two scans.
+const MAX_CHECK_TIME: Duration = Duration::from_secs(2);
 /// The most ended subscriptions queued for checking. Beyond that, their responses simply time out.
 const MAX_ENDED_INTEREST: usize = 1024;
 
@@ -55,17 +62,26 @@ impl Expiry {
 
     /// Expires the pending responses of all accounts, until the thread is ended.
     pub fn run(&self, accounts: impl Fn() -> Vec<Arc<Account>>) {
+        let mut earliest_scan = Instant::now();
         while let Some(ended_interest) = self.wait() {
-            let now = Instant::now();
             let accounts = accounts();
+            let deadline = Instant::now() + MAX_CHECK_TIME;
             for (id, subject) in ended_interest {
                 if let Some(account) = accounts.iter().find(|account| account.id == id) {
-                    account.prune_all_awaited(&subject);
+                    account.prune_all_awaited(&subject, deadline);
                 }
             }
+
+            let now = Instant::now();
+            if now < earliest_scan {
+                self.wake_by(earliest_scan);
+                continue;
+            }
             let next = accounts.iter().filter_map(|a| a.existing_responses()?.expire(now)).min();
+            earliest_scan =
+                now + (now.elapsed() * PAUSE_PER_SCAN).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
             if let Some(next) = next {
-                self.wake_by(next.max(now + SHORTEST_PAUSE));
+                self.wake_by(next.max(earliest_scan));
             }
         }
     }
@@ -79,7 +95,7 @@ impl Expiry {
                 return None;
             }
             if !state.ended_interest.is_empty() {
-                // The caller scans all tables anyway, so no deadline is lost.
+                // The caller scans all tables or schedules a scan, so no deadline is lost.
                 state.next = None;
                 return Some(std::mem::take(&mut state.ended_interest));
             }

@@ -242,7 +242,7 @@ impl Account {
         let _ = self.sublist.remove(subscription);
         count_of_gateway(&self.interest.gateway_removes, std::slice::from_ref(subscription));
         self.interest.changed([subscription], true);
-        self.interest_ended(subscription.subject());
+        self.interest_ended([subscription.subject()]);
     }
 
     /// Removes many subscriptions, of which some may have been removed already.
@@ -252,9 +252,7 @@ impl Account {
         for chunk in subscriptions.chunks(COUNT_STEP) {
             self.interest.changed(chunk, true);
         }
-        for subscription in subscriptions {
-            self.interest_ended(subscription.subject());
-        }
+        self.interest_ended(subscriptions.iter().map(|ended| ended.subject()));
     }
 
     /// Starts following the account's interest. `wake` is called at once, and again whenever

@@ -13,10 +13,14 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 /// The maximum number of responses checked inline when a subscription ends. With more, the expiry
 /// thread checks them, so that no connection is delayed.
 const MAX_EXAMINED_PER_TURN: usize = 256;
+/// The expiry thread also takes over after this time: each check is a match, and a connection ends
+/// all its subscriptions at once.
+const MAX_INLINE_TIME: Duration = Duration::from_millis(10);
 /// The maximum number of responses that the expiry thread checks under one lock.
 const STEP: usize = 4096;
 
@@ -114,34 +118,39 @@ fn literal_prefix(subject: &[u8]) -> &[u8] {
 }
 
 impl Account {
-    /// After a subscription to `subject` has ended, drops the awaited responses that have no
+    /// After subscriptions to `subjects` have ended, drops the awaited responses that have no
     /// interest left.
     #[inline]
-    pub fn interest_ended(&self, subject: &[u8]) {
+    pub(super) fn interest_ended<'a>(&self, subjects: impl IntoIterator<Item = &'a [u8]>) {
         if self.reply_index.len() > 0 {
-            self.prune_awaited(subject);
+            let deadline = Instant::now() + MAX_INLINE_TIME;
+            for subject in subjects {
+                self.prune_awaited(subject, deadline);
+            }
         }
     }
 
     #[cold]
-    fn prune_awaited(&self, subject: &[u8]) {
+    fn prune_awaited(&self, subject: &[u8], deadline: Instant) {
         // Responses that are forwarded to a third account expire only by their timeout.
         if subject.starts_with(REPLY_PREFIX) {
             return;
         }
-        let (found, more) = self.reply_index.matching(subject, None, MAX_EXAMINED_PER_TURN);
-        if more.is_some() {
-            return self.expiry.queue_check(self.id, subject);
+        // After the deadline, one response is enough to tell whether the thread has work.
+        let limit = if Instant::now() < deadline { MAX_EXAMINED_PER_TURN } else { 1 };
+        let (found, more) = self.reply_index.matching(subject, None, limit);
+        if more.is_some() || !self.forget_without_interest(found, deadline) {
+            self.expiry.queue_check(self.id, subject);
         }
-        self.forget_without_interest(found);
     }
 
-    /// Like `interest_ended`, but checks all matching responses however many there are.
-    pub(super) fn prune_all_awaited(&self, subject: &[u8]) {
+    /// Like `interest_ended`, for any number of responses. Those that are not checked by `deadline`
+    /// are left to their timeout.
+    pub(super) fn prune_all_awaited(&self, subject: &[u8], deadline: Instant) {
         let mut last = None;
-        loop {
+        while Instant::now() < deadline {
             let (found, more) = self.reply_index.matching(subject, last, STEP);
-            self.forget_without_interest(found);
+            self.forget_without_interest(found, deadline);
             last = more;
             if last.is_none() {
                 return;
@@ -149,8 +158,16 @@ impl Account {
         }
     }
 
-    fn forget_without_interest(&self, replies: Vec<(AwaitedReply, Arc<Account>)>) {
+    /// Returns whether all `replies` were checked by `deadline`.
+    fn forget_without_interest(
+        &self,
+        replies: Vec<(AwaitedReply, Arc<Account>)>,
+        deadline: Instant,
+    ) -> bool {
         for ((reply, subject), by) in replies {
+            if Instant::now() >= deadline {
+                return false;
+            }
             if self.sublist().has_interest(&reply) {
                 continue;
             }
@@ -159,6 +176,7 @@ impl Account {
                 response.failed(MissingReply::InterestLost);
             }
         }
+        true
     }
 }
 

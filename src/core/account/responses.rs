@@ -424,4 +424,16 @@ mod tests {
             table.clear();
         }
     }
+
+    #[test]
+    fn the_check_for_lost_interest_stops_at_its_deadline() {
+        let (requestor, responder) = (account(), account());
+        let (now, export) = (Instant::now(), export(ResponseType::Singleton));
+        let response = Response::new(&requestor, &responder, b"r", &export, now);
+        responder.responses(1).expect(response, 1).expect("room");
+        for (deadline, left) in [(now, 1), (now + Duration::from_secs(3_600), 0)] {
+            requestor.prune_all_awaited(b">", deadline);
+            assert_eq!(requestor.reply_index.len(), left);
+        }
+    }
 }
