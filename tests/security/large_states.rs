@@ -80,3 +80,40 @@ fn a_large_header_is_converted_once_for_the_overlapping_filters_of_a_device() {
         assert_eq!(device.drain().len(), copies);
     }
 }
+
+const CONNZ: &str = "$SYS.REQ.ACCOUNT.PING.CONNZ";
+
+#[test]
+fn no_long_filter_is_compared_with_every_subscription() {
+    let server = Server::start(ACCOUNTS);
+    let _subscriber = subscriber(&server, "s", 1_000);
+    let mut tenant = connect(&server, "tenant", "");
+
+    for part in ["aa", "a.", "*."] {
+        let body = json!({"filter_subject": part.repeat(100_000) + "z"});
+        let reply = request(&mut tenant, CONNZ, &body);
+        assert_eq!(reply["error"]["description"], "subject is longer than 1024 bytes");
+    }
+    let reply = request(&mut tenant, CONNZ, &json!({"filter_subject": "s"}));
+    assert_eq!(reply["data"]["num_connections"], 1);
+}
+
+#[test]
+fn connections_are_paged_by_bytes_and_a_pile_of_requests_delays_no_other_account() {
+    let server = Server::start(ACCOUNTS);
+    let subject = "s".repeat(3_000);
+    let _subscribers = [(); 2].map(|()| subscriber(&server, &subject, 800));
+    let mut tenant = connect(&server, "tenant", "");
+
+    let body = json!({"subscriptions": true});
+    let reply = request(&mut tenant, CONNZ, &body);
+    for (field, expected) in [("num_connections", 1), ("limit", 1), ("total", 3)] {
+        assert_eq!(reply["data"][field], expected, "{field}");
+    }
+
+    // In their order, these would take minutes.
+    let body = body.to_string();
+    tenant.send(format!("PUB {CONNZ} nobody {}\r\n{body}\r\n", body.len()).repeat(5_000));
+    tenant.expect_nothing();
+    assert_bystander_is_served(&server);
+}

@@ -144,6 +144,32 @@ fn length(n: usize) -> u32 {
 }
 
 impl Batch {
+    /// A sealed batch with a copy of one message, without its trace. It belongs to no inbox, so
+    /// keeping it holds no publisher back.
+    pub(crate) fn copy_of(message: &Received<'_>) -> Batch {
+        let item = Item {
+            start: 0,
+            subject_len: length(message.subject.len()),
+            reply_len: length(message.reply.len()),
+            header_len: length(message.header.len()),
+            body_len: length(message.body.len()),
+            shared: NONE,
+            subscription: 0,
+            client: if message.client.is_some() { 0 } else { NONE },
+            kind: message.kind,
+            identified: message.identified,
+        };
+        Batch {
+            frozen: Bytes::from(
+                [message.subject, message.reply, message.header, message.body].concat(),
+            ),
+            items: vec![item],
+            subscriptions: vec![(message.subscription.clone(), 1)],
+            clients: message.client.into_iter().cloned().collect(),
+            ..Batch::default()
+        }
+    }
+
     /// Appends a message for `subscription`.
     #[inline]
     pub(crate) fn push(

@@ -18,6 +18,7 @@ use crate::core::server::ServerCore;
 use crate::services::server::ServerServices;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subjects_collide;
+use parser::compat::json_write;
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -122,6 +123,8 @@ pub struct ConnzOptions {
     /// Only open connections with a subscription that has a subject in common with this one;
     /// needs an account. Empty or `>` for all.
     pub filter_subject: String,
+    /// Ends the page early when its connections take so many bytes of JSON. It has at least one.
+    pub page_bytes: Option<usize>,
 }
 
 impl ConnzOptions {
@@ -154,6 +157,7 @@ impl ConnzOptions {
             account: query.get("acc").to_owned(),
             mqtt_client: query.get("mqtt_client").to_owned(),
             filter_subject: String::new(),
+            page_bytes: None,
         })
     }
 }
@@ -444,6 +448,7 @@ pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, S
     if options.state != StateFilter::Closed && matches!(sort, Sort::Stop | Sort::Reason) {
         return Err(format!("sort by {} only valid on closed connections", options.sort));
     }
+    parameters::check_filter(&options.filter_subject)?;
     let filter = Some(options.filter_subject.as_str()).filter(|f| !f.is_empty() && *f != ">");
     if filter.is_some() && options.account.is_empty() {
         return Err("filter by subject only valid with account filtering".to_owned());
@@ -478,8 +483,23 @@ pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, S
         chosen.sort_by_cached_key(|c| (SortKey::of(sort, c, now), c.cid()));
     }
 
-    let page: Vec<ConnInfo> =
-        chosen.iter().skip(offset).take(limit).map(|c| describe(server, options, c, now)).collect();
+    let mut page = Vec::new();
+    let mut room = options.page_bytes;
+    for connection in chosen.iter().skip(offset).take(limit) {
+        let info = describe(server, options, connection, now);
+        if let Some(room) = &mut room {
+            match json_write::to_vec_within(&info, *room) {
+                Ok(json) => *room -= json.len(),
+                Err(_) if page.is_empty() => *room = 0,
+                Err(_) => {
+                    // Clients find the next page at `offset + limit`.
+                    document.limit = page.len();
+                    break;
+                }
+            }
+        }
+        page.push(info);
+    }
     document.num_connections = page.len();
     document.connections = Some(page);
     Ok(document)
@@ -694,6 +714,7 @@ mod tests {
             account: "a".into(),
             mqtt_client: "m".into(),
             filter_subject: String::new(),
+            page_bytes: None,
         };
         assert_eq!(o, Ok(expected));
         assert_eq!(from(""), Ok(ConnzOptions::default()));

@@ -84,6 +84,18 @@ fn number_error(
     format!("Error decoding {kind} for '{name}': strconv.{function}: parsing {value}: {reason}")
 }
 
+/// Checks the length of a subject that a request has compared with every subscription.
+///
+/// # Errors
+/// The text of the reply.
+pub(crate) fn check_filter(subject: &str) -> Result<(), String> {
+    const MAX_BYTES: usize = 1024;
+    if subject.len() > MAX_BYTES {
+        return Err(format!("subject is longer than {MAX_BYTES} bytes"));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

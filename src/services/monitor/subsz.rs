@@ -104,6 +104,7 @@ pub(crate) struct Subsz {
 /// # Errors
 /// The text of the 400 answer.
 pub(crate) fn subsz(server: &ServerCore, options: &SubszOptions) -> Result<Subsz, String> {
+    parameters::check_filter(&options.test)?;
     let test = options.test.as_bytes();
     if !test.is_empty() && !is_valid_publish_subject(test) {
         return Err(format!(

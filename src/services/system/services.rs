@@ -13,6 +13,8 @@ use crate::base::encoding::Encoding;
 use crate::base::identity::node_hash;
 use crate::base::process::errno::error_text;
 use crate::connections::worker::ReactorMessage;
+use crate::core::account::Account;
+use crate::core::account::responses::REPLY_PREFIX;
 use crate::core::delivery::Kind;
 use crate::core::events::ServerInfo;
 use crate::core::internal::{Client, Interest, Received};
@@ -29,6 +31,7 @@ use crate::services::monitor::{debug, links, queues, raftz, statusz, varz};
 use crate::services::operator::updates;
 use crate::services::profile::runtime_profiles::SnapshotProfile;
 use crate::services::server::ServerServices;
+use ::sublist::subject::tokens;
 use data_encoding::BASE64;
 use parser::compat::json_write;
 use serde::Serialize;
@@ -118,6 +121,20 @@ const ACCOUNT_SERVICES: [(&str, Service); 7] = [
 
 /// The account in `$SYS.REQ.ACCOUNT.<account>.<service>`, counted from 0.
 const ACCOUNT_TOKEN: usize = 3;
+
+/// The largest document that a tenant gets. It crosses the system account's route in one piece.
+const MAX_TENANT_REPLY_BYTES: usize = 16 * 1024 * 1024;
+/// A tenant's page of connections ends at this size.
+const TENANT_PAGE_BYTES: usize = 4 * 1024 * 1024;
+
+/// Whom a request is served for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Requester {
+    /// A user of the system account, or a server.
+    Operator,
+    /// Another account, see [`tenant_of`].
+    Tenant,
+}
 
 fn subscriptions(server: &ServerCore) -> Vec<(String, Service)> {
     let info = server.info();
@@ -279,6 +296,7 @@ pub(super) fn envelope(
 /// A request with its options decoded, where it has some.
 struct ServiceRequest<'a> {
     message: &'a Received<'a>,
+    requester: Requester,
     server: Arc<ServerServices>,
 }
 
@@ -310,6 +328,22 @@ impl ServiceRequest<'_> {
         }
     }
 
+    /// Like [`result`], for a document that grows with the state of an account.
+    fn bounded(&self, made: Result<impl Serialize, String>) -> ServiceOutcome {
+        match made {
+            Ok(document) if self.requester == Requester::Tenant => {
+                match json_write::to_vec_within(&document, MAX_TENANT_REPLY_BYTES) {
+                    Ok(json) => ServiceOutcome::Data(json),
+                    Err(error) => {
+                        let text = format!("response is too large: {error}");
+                        ServiceOutcome::Failed { text, null: true }
+                    }
+                }
+            }
+            made => result(made),
+        }
+    }
+
     /// The account that the subject names.
     fn account(&self) -> String {
         let subject = String::from_utf8_lossy(self.message.subject);
@@ -336,8 +370,9 @@ impl ServiceRequest<'_> {
                 account: account.unwrap_or_else(|| o.text("acc")),
                 mqtt_client: o.text("mqtt_client"),
                 filter_subject: o.text("filter_subject"),
+                page_bytes: (self.requester == Requester::Tenant).then_some(TENANT_PAGE_BYTES),
             };
-            result(connz(&self.server, &options))
+            self.bounded(connz(&self.server, &options))
         })
     }
 
@@ -350,14 +385,14 @@ impl ServiceRequest<'_> {
                 account: account.unwrap_or_else(|| o.text("account")),
                 test: o.text("test"),
             };
-            result(subsz(self.server.core(), &options))
+            self.bounded(subsz(self.server.core(), &options))
         })
     }
 
     fn leafz(&self, account: Option<String>) -> ServiceOutcome {
         self.with("LeafzEventOptions", &requests::LEAFZ, |o| {
             let account = account.unwrap_or_else(|| o.text("account"));
-            data(&links::leafz(&self.server, o.switch("subscriptions"), &account))
+            self.bounded(Ok(links::leafz(&self.server, o.switch("subscriptions"), &account)))
         })
     }
 
@@ -514,11 +549,11 @@ impl ServiceRequest<'_> {
             Service::AccountConnz => self.connz(Some(self.account())),
             Service::AccountLeafz => self.leafz(Some(self.account())),
             Service::AccountJsz => self.with("JszEventOptions", &requests::JSZ, |o| {
-                result(jsz_of_account(server, &self.account(), requested(o)))
+                self.bounded(jsz_of_account(server, &self.account(), requested(o)))
             }),
             Service::AccountInfo => self.with("AccInfoEventOptions", &[], |_| {
                 let name = self.account();
-                result(match server.core().account(&name) {
+                self.bounded(match server.core().account(&name) {
                     Some(account) => Ok(account_info(server, &account)),
                     None => Err(format!("Account {name} does not exist")),
                 })
@@ -580,11 +615,34 @@ struct Idz {
     id: String,
 }
 
+fn service_of(message: &Received<'_>) -> Option<Service> {
+    SERVICES.get(usize::try_from(message.tag()).ok()?).copied()
+}
+
+/// The account that a request is about, if the request has come from outside the system account.
+pub(super) fn tenant_of(server: &ServerCore, message: &Received<'_>) -> Option<Arc<Account>> {
+    let service = service_of(message)?;
+    let names_account =
+        service == Service::UserInfo || ACCOUNT_SERVICES.iter().any(|(_, it)| *it == service);
+    let name = match service {
+        // Another server asks on behalf of its client.
+        Service::Nsubs => subscribers::nsubs_options(message)?.text("acc"),
+        // An import replaces the reply subject, on whichever server it is applied.
+        _ if !message.reply.starts_with(REPLY_PREFIX) => return None,
+        Service::DebugSubscribers => subscribers::requestor(message.request_info()?)?,
+        _ if names_account => {
+            String::from_utf8_lossy(tokens(message.subject).nth(ACCOUNT_TOKEN)?).into_owned()
+        }
+        _ => return None,
+    };
+    // The accounts that this server has not loaded share one queue.
+    Some(server.account(&name).unwrap_or_else(|| server.global_account().clone()))
+}
+
 /// Dispatches a message to its service.
-pub(super) fn serve(thread: &mut SystemThread<'_>, message: &Received<'_>) {
-    let index = usize::try_from(message.tag()).unwrap_or(usize::MAX);
-    let Some(service) = SERVICES.get(index).copied() else { return };
-    let request = ServiceRequest { message, server: thread.server().clone() };
+pub(super) fn serve(thread: &mut SystemThread<'_>, message: &Received<'_>, requester: Requester) {
+    let Some(service) = service_of(message) else { return };
+    let request = ServiceRequest { message, requester, server: thread.server().clone() };
     match service {
         Service::RemoteLeafnode => {}
         Service::Answer => {

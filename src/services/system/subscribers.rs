@@ -6,13 +6,16 @@ use crate::core::account::Account;
 use crate::core::delivery::Kind;
 use crate::core::internal::Received;
 use crate::core::subscription::{Destination, Subscription};
+use crate::services::monitor::parameters::check_filter;
 use ::sublist::subject::{is_subset_match, subject_has_wildcard};
 use ::sublist::{Matches, Subscription as _};
 use data_encoding::BASE64;
 use std::sync::Arc;
 
-/// Counts the local subscribers of a subject in an account, or only those of a queue group.
-fn count_subscribers(account: &Account, subject: &str, queue: Option<&[u8]>) -> usize {
+/// Counts the local subscribers of a subject in an account, or only those of a queue group. `None`
+/// if the subject is too long; these services have no reply for an error.
+fn count_subscribers(account: &Account, subject: &str, queue: Option<&[u8]>) -> Option<usize> {
+    check_filter(subject).ok()?;
     let counts = |s: &Arc<Subscription>| {
         let subscribes = match &s.to {
             Destination::Client(_) | Destination::Mqtt(_) => true,
@@ -27,13 +30,13 @@ fn count_subscribers(account: &Account, subject: &str, queue: Option<&[u8]>) -> 
         let within =
             |s: &Arc<Subscription>| is_subset_match(s.subject(), subject.as_bytes()) && counts(s);
         let count = |found: &mut usize, s: &Arc<Subscription>| *found += usize::from(within(s));
-        return account.sublist().scan(|| 0, count);
+        return Some(account.sublist().scan(|| 0, count));
     }
 
     let mut matches = Matches::<Arc<Subscription>>::new();
     account.sublist().match_into(subject.as_bytes(), &mut matches);
     let grouped = matches.queues().iter().flat_map(|group| group.members());
-    matches.plain().iter().chain(grouped).filter(|s| counts(s)).count()
+    Some(matches.plain().iter().chain(grouped).filter(|s| counts(s)).count())
 }
 
 pub(super) fn serve_debug(thread: &mut SystemThread<'_>, message: &Received<'_>) {
@@ -50,15 +53,22 @@ pub(super) fn serve_debug(thread: &mut SystemThread<'_>, message: &Received<'_>)
     let mut words = body.trim().split(' ');
     let subject = words.next().unwrap_or_default();
     let queue = words.next();
-    let count = count_subscribers(&account, subject, queue.map(str::as_bytes));
+    let Some(count) = count_subscribers(&account, subject, queue.map(str::as_bytes)) else {
+        return;
+    };
     thread.count_everywhere(&account, (subject, queue.unwrap_or_default()), count, message.reply);
 }
 
 /// The account that a request came from or through, as its header tells.
-fn requestor(info: &[u8]) -> Option<String> {
+pub(super) fn requestor(info: &[u8]) -> Option<String> {
     let info: serde_json::Value = serde_json::from_slice(info).ok()?;
     let text = |key: &str| info.get(key)?.as_str().filter(|t| !t.is_empty()).map(str::to_owned);
     text("svc").or_else(|| text("acc"))
+}
+
+/// Decodes another server's request for the local subscriber count.
+pub(super) fn nsubs_options(message: &Received<'_>) -> Option<Options> {
+    Options::decode_bare(message.body, "accNumSubsReq", &requests::NSUBS).ok()
 }
 
 /// Answers another server's request for the local subscriber count.
@@ -66,13 +76,12 @@ pub(super) fn serve_nsubs(thread: &mut SystemThread<'_>, message: &Received<'_>)
     if message.reply.is_empty() {
         return;
     }
-    let options = Options::decode_bare(message.body, "accNumSubsReq", &requests::NSUBS);
-    let Ok(options) = options else { return };
+    let Some(options) = nsubs_options(message) else { return };
     let account = thread.server().core().account(&options.text("acc")).filter(|a| a.is_used());
     let Some(account) = account else { return };
     let queue = BASE64.decode(options.text("queue").as_bytes()).unwrap_or_default();
     let queue = Some(queue.as_slice()).filter(|q| !q.is_empty());
-    let count = count_subscribers(&account, &options.text("subject"), queue);
+    let Some(count) = count_subscribers(&account, &options.text("subject"), queue) else { return };
     thread.send(message.reply, count.to_string().as_bytes());
 }
 

@@ -1,24 +1,27 @@
 //! The system account's thread: it publishes events in the order queued, responses in request
-//! order, and statistics when they are due.
+//! order, and statistics when they are due. What it does for other accounts comes after that, in
+//! [turns](super::tenants).
 
 use super::events::{
-    ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, LeafnodeEvent,
-    auth_error_subject, connect_subject, connections_subjects, disconnect_subject,
+    ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, Ended,
+    LeafnodeEvent, auth_error_subject, connect_subject, connections_subjects, disconnect_subject,
     leafnode_subject, server_subject,
 };
 use super::heartbeat::Heartbeat;
 use super::outgoing::{self, OutgoingRequests};
 use super::remote_servers::RemoteServers;
-use super::services;
+use super::services::{self, Requester};
 use super::stats::{Schedule, StatszMessage};
 use super::status::StatusRequests;
+use super::tenants::TenantQueues;
 use super::tracing;
 use super::{Command, Profiled, System};
 use crate::base::identity::nuid::Nuid;
+use crate::base::logging::Level;
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Origin};
 use crate::core::events::{Events, ServerInfo};
-use crate::core::internal::{Context, Interest, Outgoing, Received, Wake};
+use crate::core::internal::{Batch, Context, Interest, Outgoing, Received, Wake};
 use crate::core::latency::{LatencyReport, PartialLatency};
 use crate::services::monitor::accstatz::AccountStat;
 use crate::services::profile::CpuProfile;
@@ -28,7 +31,19 @@ use parser::compat::json_write;
 use serde::Serialize;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+
+/// How long the thread works for other accounts before it looks at its inbox again.
+const TENANTS_TURN: Duration = Duration::from_millis(2);
+
+/// Work whose cost depends on the state of an account.
+enum TenantWork {
+    /// One request.
+    Request(Box<Batch>),
+    Latency(Box<LatencyReport>),
+    AuthError(Box<Ended>, Arc<Account>),
+}
 
 /// The state of the system account's thread.
 pub(super) struct SystemThread<'a> {
@@ -44,6 +59,9 @@ pub(super) struct SystemThread<'a> {
     pub requests: OutgoingRequests,
     /// The requests for the document of the status page.
     pub status: StatusRequests,
+    tenants: TenantQueues<TenantWork>,
+    /// The bytes of all bodies that were published in the system account.
+    sent_bytes: u64,
     /// This server has announced lame duck mode or its shutdown.
     leaving: bool,
 }
@@ -72,6 +90,7 @@ impl SystemThread<'_> {
     /// Publishes in the system account, with a reply subject and a header unless they are empty.
     pub(super) fn publish(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
         tracing::sent(self.context.server(), subject, header, body);
+        self.sent_bytes += body.len() as u64;
         let message = Outgoing { subject, reply, header, body };
         self.context.publisher.publish(self.system.client(), &message);
     }
@@ -151,13 +170,58 @@ impl SystemThread<'_> {
         Ok(())
     }
 
-    /// Publishes a measurement in the account of the service.
+    /// Publishes a measurement in the account of the service, when that has its turn.
     pub(super) fn publish_latency(&mut self, report: LatencyReport) {
-        let account = report.account.clone();
-        let subject = report.subject.clone();
-        let body = report.into_json(self.next_id());
-        let origin = Origin { kind: Kind::Account, ..Origin::client(0, false) };
-        self.send_in(&account, &origin, subject.as_bytes(), &body);
+        let (account, bytes) = (report.account.clone(), report.text_bytes());
+        self.defer(&account, TenantWork::Latency(Box::new(report)), bytes);
+    }
+
+    fn defer(&mut self, account: &Account, work: TenantWork, bytes: usize) {
+        let now = Instant::now();
+        if !self.tenants.push(account.id, work, bytes, now) {
+            self.system.dropped.fetch_add(1, Ordering::Relaxed);
+            let (log, name) = (&self.system.log, &account.name);
+            let text = "Dropping system requests and events of account";
+            log.limited(Level::Warn, now, format_args!("{text} {name:?}: too many wait"));
+        }
+    }
+
+    fn serve_tenants(&mut self) {
+        let mut now = Instant::now();
+        let until = now + TENANTS_TURN;
+        while now < until
+            && let Some((account, work)) = self.tenants.pop(now)
+        {
+            let (began, sent_before) = (now, self.sent_bytes);
+            self.serve_tenant(work);
+            now = Instant::now();
+            self.tenants.charge(account, now - began, self.sent_bytes - sent_before, now);
+        }
+    }
+
+    fn serve_tenant(&mut self, work: TenantWork) {
+        match work {
+            TenantWork::Request(batch) => {
+                for message in batch.iter() {
+                    services::serve(self, &message, Requester::Tenant);
+                }
+            }
+            TenantWork::Latency(report) => {
+                let account = report.account.clone();
+                let subject = report.subject.clone();
+                let body = report.into_json(self.next_id());
+                let origin = Origin { kind: Kind::Account, ..Origin::client(0, false) };
+                self.send_in(&account, &origin, subject.as_bytes(), &body);
+            }
+            TenantWork::AuthError(ended, account) => {
+                let event = DisconnectEvent::refused(self.next_id(), self.stamp(), *ended);
+                // Plain structures in memory always serialise.
+                let body = json_write::to_vec(&event).unwrap_or_default();
+                let subject = ACCOUNT_AUTH_ERROR_SUBJECT.as_bytes();
+                let origin = self.system.client().origin();
+                self.send_in(&account, &origin, subject, &body);
+            }
+        }
     }
 
     fn handle_command(&mut self, command: Command) {
@@ -178,12 +242,14 @@ impl SystemThread<'_> {
                 self.event(&subject, &event);
             }
             Command::AccountAuthError(ended, account) => {
-                let event = DisconnectEvent::refused(self.next_id(), self.stamp(), *ended);
-                // Plain structures in memory always serialise.
-                let body = json_write::to_vec(&event).unwrap_or_default();
-                let subject = ACCOUNT_AUTH_ERROR_SUBJECT.as_bytes();
-                let origin = self.system.client().origin();
-                self.send_in(&account, &origin, subject, &body);
+                let bytes = ended.client.text_bytes();
+                let work = TenantWork::AuthError(ended, account.clone());
+                if self.server.core().is_system_account(&account) {
+                    // It keeps its place among the other events of that account.
+                    self.serve_tenant(work);
+                } else {
+                    self.defer(&account, work, bytes);
+                }
             }
             Command::Latency(report) => self.publish_latency(*report),
             Command::HalfLatency(half) => match *half {
@@ -251,7 +317,14 @@ impl SystemThread<'_> {
     fn serve_requests(&mut self) {
         while let Some(batch) = self.context.next_batch() {
             for message in batch.iter() {
-                services::serve(self, &message);
+                match services::tenant_of(self.server.core(), &message) {
+                    Some(account) => {
+                        let copy = Box::new(Batch::copy_of(&message));
+                        let bytes = copy.bytes();
+                        self.defer(&account, TenantWork::Request(copy), bytes);
+                    }
+                    None => services::serve(self, &message, Requester::Operator),
+                }
             }
             self.context.settle(batch);
         }
@@ -279,12 +352,16 @@ pub(super) fn run(
         others: RemoteServers::new(now),
         requests: OutgoingRequests::default(),
         status: StatusRequests::new(server.clone(), system.clone()),
+        tenants: TenantQueues::new(),
+        sent_bytes: 0,
         leaving: false,
     };
     let mut heartbeat = Heartbeat::new(now);
 
     loop {
         let deadline = thread.schedule.next().min(heartbeat.next()).min(thread.others.deadline());
+        let now = Instant::now();
+        let deadline = thread.tenants.due_in(now).map_or(deadline, |wait| deadline.min(now + wait));
         let wake = thread.context.wait(Some(deadline));
 
         // Publish events before answering requests, so that responses do not overtake them.
@@ -292,6 +369,7 @@ pub(super) fn run(
             thread.handle_command(command);
         }
         thread.serve_requests();
+        thread.serve_tenants();
         if wake == Wake::Closed {
             break;
         }

@@ -1,0 +1,129 @@
+//! The work that the system account's thread does for other accounts: their requests, and the events
+//! that are published in them. A tenant controls how much there is and what each piece costs.
+//!
+//! Each account has a queue, and a debt: the time that its work has taken, and that its replies take
+//! at a fixed rate. The account whose debt ends first is served next, and one with more than
+//! [`MAX_DEBT`] waits.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+/// What may wait for one account. The rest is dropped: pausing the inbox would stop all accounts.
+const MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;
+/// What a piece of work takes besides its texts.
+const ITEM_BYTES: usize = 1024;
+/// 8 MB of replies a second. They share the system account's route with RAFT.
+const NANOS_PER_BYTE: u64 = 125;
+/// How far an account may be ahead of its rate.
+const MAX_DEBT: Duration = Duration::from_secs(1);
+
+/// The waiting work of all accounts. The driver calls [`TenantQueues::pop`], does the work, and calls
+/// [`TenantQueues::charge`].
+pub(super) struct TenantQueues<T> {
+    /// By the id of the account.
+    tenants: HashMap<u32, Tenant<T>>,
+    /// Invariant: has `debt_ends` and the id of exactly the accounts with work.
+    order: BTreeSet<(Instant, u32)>,
+}
+
+struct Tenant<T> {
+    /// The work, each piece with its bytes.
+    queue: VecDeque<(T, usize)>,
+    queued_bytes: usize,
+    debt_ends: Instant,
+}
+
+impl<T> TenantQueues<T> {
+    pub(super) fn new() -> Self {
+        TenantQueues { tenants: HashMap::new(), order: BTreeSet::new() }
+    }
+
+    /// Queues work that holds `bytes` of texts. Returns whether the account had room for it.
+    pub(super) fn push(&mut self, account: u32, work: T, bytes: usize, now: Instant) -> bool {
+        if self.tenants.len() == self.tenants.capacity() {
+            self.tenants.retain(|_, tenant| !tenant.queue.is_empty() || tenant.debt_ends > now);
+            // Room for as many again keeps this scan rare.
+            self.tenants.reserve(self.tenants.len());
+        }
+        let new = || Tenant { queue: VecDeque::new(), queued_bytes: 0, debt_ends: now };
+        let tenant = self.tenants.entry(account).or_insert_with(new);
+        let bytes = bytes + ITEM_BYTES;
+        if tenant.queued_bytes + bytes > MAX_QUEUED_BYTES {
+            return false;
+        }
+
+        tenant.queued_bytes += bytes;
+        tenant.queue.push_back((work, bytes));
+        self.order.insert((tenant.debt_ends, account));
+        true
+    }
+
+    /// How long after `now` work is due; `None` if there is none.
+    pub(super) fn due_in(&self, now: Instant) -> Option<Duration> {
+        let (debt_ends, _) = self.order.first()?;
+        Some(debt_ends.saturating_duration_since(now + MAX_DEBT))
+    }
+
+    /// Takes the next work that is due, with the id of its account.
+    pub(super) fn pop(&mut self, now: Instant) -> Option<(u32, T)> {
+        if !self.due_in(now)?.is_zero() {
+            return None;
+        }
+        let (_, account) = *self.order.first()?;
+        let tenant = self.tenants.get_mut(&account)?;
+        let (work, bytes) = tenant.queue.pop_front()?;
+        tenant.queued_bytes -= bytes;
+        if tenant.queue.is_empty() {
+            tenant.queue.shrink_to_fit();
+            self.order.pop_first();
+        }
+        Some((account, work))
+    }
+
+    /// Adds work that has ended at `now` to the debt of its account.
+    pub(super) fn charge(&mut self, account: u32, took: Duration, sent_bytes: u64, now: Instant) {
+        let Some(tenant) = self.tenants.get_mut(&account) else { return };
+        let has_work = self.order.remove(&(tenant.debt_ends, account));
+        let sending = Duration::from_nanos(sent_bytes.saturating_mul(NANOS_PER_BYTE));
+        // The process may have been suspended meanwhile.
+        tenant.debt_ends = tenant.debt_ends.max(now) + took.min(MAX_DEBT) + sending;
+        if has_work {
+            self.order.insert((tenant.debt_ends, account));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_account_waits_for_one_request_of_a_flood_and_keeps_its_room() {
+        let (mut queues, now) = (TenantQueues::new(), Instant::now());
+        let bytes = MAX_QUEUED_BYTES / 8 - ITEM_BYTES;
+        assert_eq!((0..100).filter(|number| queues.push(1, *number, bytes, now)).count(), 8);
+        assert!(queues.push(2, 0, bytes, now));
+
+        for expected in [(1, 0), (2, 0), (1, 1), (1, 2)] {
+            assert_eq!(queues.pop(now), Some(expected));
+            queues.charge(expected.0, Duration::from_millis(1), 0, now);
+        }
+        assert!(queues.push(1, 100, bytes, now));
+    }
+
+    #[test]
+    fn large_replies_delay_only_their_own_account() {
+        let (mut queues, now) = (TenantQueues::new(), Instant::now());
+        queues.push(1, "large", 0, now);
+        assert_eq!(queues.pop(now), Some((1, "large")));
+        queues.charge(1, Duration::ZERO, 24_000_000, now);
+        assert_eq!(queues.due_in(now), None);
+
+        queues.push(1, "next", 0, now);
+        queues.push(2, "other", 0, now);
+        assert_eq!([queues.pop(now), queues.pop(now)], [Some((2, "other")), None]);
+        let wait = Duration::from_secs(2);
+        assert_eq!(queues.due_in(now), Some(wait));
+        assert_eq!(queues.pop(now + wait), Some((1, "next")));
+    }
+}
