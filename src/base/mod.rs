@@ -19,5 +19,6 @@ pub mod nkey;
 pub mod ocsp;
 pub mod oidc;
 pub mod process;
+pub(crate) mod progress;
 pub(crate) mod thread_pool;
 pub mod tls;

@@ -2,16 +2,20 @@
 
 use super::worker::ReactorMessage;
 use crate::base::histogram::{FIRST_NANOS, Histogram, Snapshot};
+use crate::base::progress::Progress;
 use crate::core::server::{Notice, Notices};
 use eventloop::{Sender, Token};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
 /// The handles and statistics of all reactors.
 pub struct Reactors {
     senders: OnceLock<Vec<Sender<ReactorMessage>>>,
     /// How long passes of each reactor took, in nanoseconds.
     passes: Vec<Histogram>,
+    /// Since when each reactor is in its current pass.
+    progress: Vec<Progress>,
     /// The number of connections on each reactor.
     loads: Vec<AtomicUsize>,
 }
@@ -23,6 +27,7 @@ impl Reactors {
         Reactors {
             senders: OnceLock::new(),
             passes: (0..count).map(|_| Histogram::new(FIRST_NANOS)).collect(),
+            progress: (0..count).map(|_| Progress::new(Instant::now())).collect(),
             loads: (0..count).map(|_| AtomicUsize::new(0)).collect(),
         }
     }
@@ -69,8 +74,23 @@ impl Reactors {
         }
     }
 
-    /// Records the duration of one pass of a reactor's event loop.
+    /// Records the start of a pass of a reactor's event loop.
+    pub(crate) fn begin_pass(&self, index: usize, now: Instant) {
+        if let Some(progress) = self.progress.get(index) {
+            progress.begin(now);
+        }
+    }
+
+    /// The index of a reactor that does not finish its pass.
+    pub(crate) fn stuck(&self, now: Instant) -> Option<usize> {
+        self.progress.iter().position(|progress| progress.is_stuck(now))
+    }
+
+    /// Records the end and the duration of one pass of a reactor's event loop.
     pub fn record_pass(&self, index: usize, nanos: u64) {
+        if let Some(progress) = self.progress.get(index) {
+            progress.idle();
+        }
         if let Some(passes) = self.passes.get(index) {
             passes.record(nanos);
         }

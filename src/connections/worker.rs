@@ -718,6 +718,10 @@ impl Service for Worker {
         self.fanout.clear_caches();
     }
 
+    fn pass_began(&mut self, now: Instant) {
+        self.server.reactors.begin_pass(self.index, now);
+    }
+
     fn pass_ended(&mut self, took: Duration) {
         self.fanout.expire_caches(self.server.core().ticks());
 

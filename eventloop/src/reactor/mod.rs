@@ -521,6 +521,7 @@ impl<S: Service> Reactor<S> {
             }
 
             let began = Instant::now();
+            service.pass_began(began);
             core.now = began.duration_since(core.started).as_millis() as u64;
             core.stager.wall_nanos = wall_nanos();
             if events.is_empty() && !busy {

@@ -9,7 +9,7 @@ use mio::net::TcpStream;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Why a connection went down, when the reactor noticed it.
 #[derive(Debug)]
@@ -143,6 +143,8 @@ pub trait Service: Sized {
     fn closed(&mut self, conn: Self::Conn, io: &mut Io<'_>, cause: Cause);
     /// A message arrived.
     fn message(&mut self, core: &mut Core<Self>, message: Self::Message);
+    /// The poll has returned, and a pass of the loop begins.
+    fn pass_began(&mut self, _now: Instant) {}
     /// A pass of the loop has ended, `took` after its poll returned. This is the time to publish
     /// counters.
     fn pass_ended(&mut self, took: Duration);

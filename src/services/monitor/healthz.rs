@@ -10,6 +10,7 @@ use jetstream::disk::RealDisk;
 use jetstream::shard::{StoredStreams, Unhealthy};
 use serde::Serialize;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// The error when the engine is too busy for a check.
 const NO_RESPONSE: &str = "JetStream does not answer";
@@ -37,7 +38,7 @@ pub struct HealthzOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ErrorType {
-    /// A listener.
+    /// A listener, or a thread that serves connections.
     Connection,
     /// The request.
     BadRequest,
@@ -150,6 +151,16 @@ fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
     names.into_iter().map(error).collect()
 }
 
+/// The name of a thread that is stuck. The liveness probe leaves out the thread `system`, which may
+/// wait for a long reload.
+fn stuck_thread(server: &ServerServices, options: &HealthzOptions, now: Instant) -> Option<String> {
+    if let Some(index) = server.connections().reactors.stuck(now) {
+        return Some(format!("reactor-{index}"));
+    }
+    let is_stuck = server.system().is_some_and(|system| system.is_stuck(now));
+    (is_stuck && !options.js_enabled_only).then(|| "system".to_owned())
+}
+
 fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), HealthFailure> {
     let bad_request = |error: &str| HealthFailure {
         code: Status::BadRequest,
@@ -173,12 +184,17 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
             )],
         });
     }
+
+    let unavailable =
+        |errors| HealthFailure { code: Status::ServiceUnavailable, status: "unavailable", errors };
+    if let Some(name) = stuck_thread(server, options, Instant::now()) {
+        let error = format!("thread '{name}' is stuck");
+        return Err(unavailable(vec![HealthError::new(ErrorType::Connection, error)]));
+    }
     if options.js_server_only || !server.core().options().jetstream.enabled {
         return Ok(());
     }
 
-    let unavailable =
-        |errors| HealthFailure { code: Status::ServiceUnavailable, status: "unavailable", errors };
     let jetstream_error =
         |error: &str| vec![HealthError::new(ErrorType::JetStream, error.to_owned())];
     let Some(handle) = running(server) else {
@@ -276,4 +292,30 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
     }
     let failure = unavailable(errors);
     Err(if missing { HealthFailure { code: Status::NotFound, ..failure } } else { failure })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::config::options::Options;
+    use crate::base::logging::Logger;
+    use crate::connections::server::ServerConnections;
+    use std::time::Duration;
+
+    #[test]
+    fn a_reactor_is_stuck_in_a_long_pass_but_not_in_a_long_poll() {
+        let options = Arc::new(Options { no_system_account: true, ..Options::with_defaults() });
+        let core = ServerCore::new(options, Arc::new(Logger::new())).expect("a server");
+        let server = ServerServices::new(ServerConnections::new(core).unwrap());
+        let start = Instant::now();
+        let stuck_after = |seconds| {
+            stuck_thread(&server, &HealthzOptions::default(), start + Duration::from_secs(seconds))
+        };
+
+        server.connections().reactors.begin_pass(0, start);
+        assert_eq!(stuck_after(9), None);
+        assert_eq!(stuck_after(11).as_deref(), Some("reactor-0"));
+        server.connections().reactors.record_pass(0, 1);
+        assert_eq!(stuck_after(3_600), None);
+    }
 }

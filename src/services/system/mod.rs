@@ -38,6 +38,7 @@ use crate::base::closed::ClosedState;
 use crate::base::logging::Logger;
 use crate::base::ocsp::OcspEvents;
 use crate::base::ocsp::certificate::Certificate;
+use crate::base::progress::Progress;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::events::Events;
 use crate::core::internal::{Client, Inbox};
@@ -162,6 +163,7 @@ pub struct System {
     /// The sequence number of the last `server` block.
     seq: AtomicU64,
     ended: AtomicBool,
+    progress: Progress,
 }
 
 impl System {
@@ -187,6 +189,7 @@ impl System {
             // The first message has number 2, as in the Go server.
             seq: AtomicU64::new(1),
             ended: AtomicBool::new(false),
+            progress: Progress::new(Instant::now()),
         });
 
         let own = system.clone();
@@ -211,6 +214,11 @@ impl System {
 
     fn set_others(&self, count: usize) {
         self.others.store(count, Ordering::Relaxed);
+    }
+
+    /// Whether the thread does not finish an event or a request.
+    pub(crate) fn is_stuck(&self, now: Instant) -> bool {
+        self.progress.is_stuck(now)
     }
 
     /// Events that were dropped because too many waited.

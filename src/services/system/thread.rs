@@ -189,6 +189,7 @@ impl SystemThread<'_> {
     fn serve_tenants(&mut self) {
         let mut now = Instant::now();
         let until = now + TENANTS_TURN;
+        self.system.progress.begin(now);
         while now < until
             && let Some((account, work)) = self.tenants.pop(now)
         {
@@ -317,6 +318,7 @@ impl SystemThread<'_> {
     fn serve_requests(&mut self) {
         while let Some(batch) = self.context.next_batch() {
             for message in batch.iter() {
+                self.system.progress.begin(Instant::now());
                 match services::tenant_of(self.server.core(), &message) {
                     Some(account) => {
                         let copy = Box::new(Batch::copy_of(&message));
@@ -362,11 +364,14 @@ pub(super) fn run(
         let deadline = thread.schedule.next().min(heartbeat.next()).min(thread.others.deadline());
         let now = Instant::now();
         let deadline = thread.tenants.due_in(now).map_or(deadline, |wait| deadline.min(now + wait));
+        system.progress.idle();
         let wake = thread.context.wait(Some(deadline));
+        system.progress.begin(Instant::now());
 
         // Publish events before answering requests, so that responses do not overtake them.
         for command in system.take() {
             thread.handle_command(command);
+            system.progress.begin(Instant::now());
         }
         thread.serve_requests();
         thread.serve_tenants();

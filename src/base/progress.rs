@@ -1,0 +1,43 @@
+//! Lets the health check see that a thread is stuck, without asking the thread.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// A thread is stuck when one piece of its work takes this long. It is twice the time that a request
+/// waits for JetStream.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
+const IDLE: u64 = u64::MAX;
+
+/// Since when a thread does its current work. Aligned, so that reactors write no common cache line.
+#[repr(align(128))]
+pub(crate) struct Progress {
+    epoch: Instant,
+    /// Whole seconds from `epoch` to the start of the work, or [`IDLE`].
+    began: AtomicU64,
+}
+
+impl Progress {
+    /// The progress of a thread that is idle.
+    pub(crate) fn new(now: Instant) -> Progress {
+        Progress { epoch: now, began: AtomicU64::new(IDLE) }
+    }
+
+    /// Records that the thread begins a piece of work, which ends the one before.
+    pub(crate) fn begin(&self, now: Instant) {
+        self.began.store(self.seconds(now), Ordering::Relaxed);
+    }
+
+    /// Records that the thread waits for work.
+    pub(crate) fn idle(&self) {
+        self.began.store(IDLE, Ordering::Relaxed);
+    }
+
+    /// Whether the thread has been at one piece of work for too long, or has died in it.
+    pub(crate) fn is_stuck(&self, now: Instant) -> bool {
+        self.seconds(now).saturating_sub(self.began.load(Ordering::Relaxed)) > STUCK_AFTER.as_secs()
+    }
+
+    fn seconds(&self, now: Instant) -> u64 {
+        now.saturating_duration_since(self.epoch).as_secs()
+    }
+}
