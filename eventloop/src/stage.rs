@@ -25,8 +25,8 @@ const MAX_CONCURRENT_WRITES: usize = 256;
 /// memory of a wide fan-out; a smaller budget costs more and smaller writes (128 B to 100
 /// subscribers: 0.26 instead of 0.21 µs of CPU a delivery at 1 MiB).
 pub const STAGING_BUDGET_BYTES: usize = 4 * 1024 * 1024;
-/// The [work](Stager::charge) between two checks of a turn's clock. A unit is what matching one byte
-/// of a subject may cost, which depends on the account's subscriptions.
+/// The [work](Stager::charge) between two checks of a turn's clock. A unit is what matching one
+/// byte of a subject may cost, which depends on the account's subscriptions.
 pub const WORK_PER_CHECK: usize = 1024;
 
 /// What is staged for one destination.

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A thread is stuck when one piece of its work takes this long. It is twice the time that a request
-/// waits for JetStream.
+/// A thread is stuck when one piece of its work takes this long. It is twice the time that a
+/// request waits for JetStream.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 const IDLE: u64 = u64::MAX;
 

@@ -10,8 +10,9 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 
-/// The most tokens of a client's or leafnode's subscription with wildcards; also the highest value of
-/// `max_subscription_tokens`. Each token takes a node of the trie, and one match may visit all nodes.
+/// The most tokens of a client's or leafnode's subscription with wildcards; also the highest value
+/// of `max_subscription_tokens`. Each token takes a node of the trie, and one match may visit all
+/// nodes.
 const MAX_WILDCARD_TOKENS: usize = 255;
 
 /// Whether a subject has wildcards, and more tokens than a tenant may subscribe to.

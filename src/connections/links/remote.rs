@@ -1,6 +1,7 @@
 //! The subscriptions of a peer, tracked by its connection.
 //!
-//! Subscriptions are added to an account in batches, so that a read takes the sublist's lock rarely.
+//! Subscriptions are added to an account in batches, so that a read takes the sublist's lock
+//! rarely.
 
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
@@ -24,8 +25,8 @@ const FETCH_AGAIN: Duration = Duration::from_secs(1);
 /// The maximum number of subscriptions of a closed link that its reactor removes itself: a few
 /// milliseconds of work.
 const MAX_FORGOTTEN_IN_A_TURN: usize = 8192;
-/// The most wildcard subscriptions in a batch. Each is compared with every cached subject, and a turn
-/// cannot end within a batch.
+/// The most wildcard subscriptions in a batch. Each is compared with every cached subject, and a
+/// turn cannot end within a batch.
 const MAX_BATCHED_WILDCARDS: usize = 32;
 
 /// An account that the peer has named.

@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 /// Up to this many chosen groups are searched without an index.
 const MAX_SEARCHED_NAMES: usize = 32;
-/// Beyond this product of a group's slots and the subject's length, permissions are checked once for
-/// a member instead of once for each of its slots.
+/// Beyond this product of a group's slots and the subject's length, permissions are checked once
+/// for a member instead of once for each of its slots.
 const MAX_RECHECKED_BYTES: usize = 256 * 1024;
 
 /// Indexes that are built when they are first needed; most messages need none.

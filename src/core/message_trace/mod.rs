@@ -33,8 +33,8 @@ pub(crate) const DESTINATION: &str = "Nats-Trace-Dest";
 pub(crate) const HOP: &str = "Nats-Trace-Hop";
 /// The value of the destination header that stops further tracing.
 pub(crate) const DISABLED: &str = "trace disabled";
-/// The JSON of the events that a trace has for subscriptions and imports: enough for over a thousand.
-/// Further ones are only counted.
+/// The JSON of the events that a trace has for subscriptions and imports: enough for over a
+/// thousand. Further ones are only counted.
 const MAX_EVENT_BYTES: usize = 256 * 1024;
 /// No trace is sent to a link with more pending output. A small message can have a large trace, and
 /// its publisher on another server is not held back.

@@ -1,8 +1,9 @@
-//! The work that the system account's thread does for other accounts: their requests, and the events
-//! that are published in them. A tenant controls how much there is and what each piece costs.
+//! The work that the system account's thread does for other accounts: their requests, and the
+//! events that are published in them. A tenant controls how much there is and what each piece
+//! costs.
 //!
-//! Each account has a queue, and a debt: the time that its work has taken, and that its replies take
-//! at a fixed rate. The account whose debt ends first is served next, and one with more than
+//! Each account has a queue, and a debt: the time that its work has taken, and that its replies
+//! take at a fixed rate. The account whose debt ends first is served next, and one with more than
 //! [`MAX_DEBT`] waits.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -17,8 +18,8 @@ const NANOS_PER_BYTE: u64 = 125;
 /// How far an account may be ahead of its rate.
 const MAX_DEBT: Duration = Duration::from_secs(1);
 
-/// The waiting work of all accounts. The driver calls [`TenantQueues::pop`], does the work, and calls
-/// [`TenantQueues::charge`].
+/// The waiting work of all accounts. The driver calls [`TenantQueues::pop`], does the work, and
+/// calls [`TenantQueues::charge`].
 pub(super) struct TenantQueues<T> {
     /// By the id of the account.
     tenants: HashMap<u32, Tenant<T>>,

@@ -15,7 +15,8 @@ use std::collections::VecDeque;
 
 /// The maximum number of requests in flight for one SUBSCRIBE.
 const MAX_OPEN: usize = 64;
-/// A list is requested only while fewer requests are in flight: each may name all retained messages.
+/// A list is requested only while fewer requests are in flight: each may name all retained
+/// messages.
 const MAX_OPEN_FOR_LIST: usize = 4;
 /// The size at which a batch of messages is passed to the connection.
 const BATCH_BYTES: usize = 64 * 1024;
