@@ -8,12 +8,14 @@
 //! Its tests need the kinds of connections, and are therefore one layer up, in
 //! `connections/tests.rs`.
 
+mod conversions;
 mod encoding;
 mod fallback;
 mod imports;
 mod links;
 mod overflow;
 mod owned;
+mod queues;
 mod replies;
 mod subjects;
 
@@ -30,10 +32,12 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _};
 use bytes::Bytes;
 use cluster::links::forwarding::{Served, Side, Source, serve_group, takes};
+use conversions::Conversions;
 use encoding::stage_message;
 use eventloop::Stager;
-use links::{ForwardedTraffic, LinkTargets, add_link, member, target};
+use links::{ForwardedTraffic, LinkTargets, add_link, target};
 use parser::encode::decimal;
+use queues::QueueLookups;
 use std::sync::Arc;
 
 /// Payloads above this are staged as slices of the read block instead of being copied.
@@ -41,10 +45,20 @@ use std::sync::Arc;
 pub const SHARE_ABOVE_BYTES: usize = 8 * 1024;
 /// Entries of a reactor's match cache; a power of two.
 const CACHE_ENTRIES: usize = 4096;
+/// A thread empties its match caches when it has put this much into them: one result can have all
+/// subscriptions of an account.
+const CACHE_BYTES: usize = 64 * 1024 * 1024;
+/// What a queue group takes in a cached result, besides its slots.
+const CACHED_GROUP_BYTES: usize = 64;
+/// Longer subjects stay out of the sublist's cache, which every change of a wildcard subscription
+/// reads completely.
+const MAX_SHARED_SUBJECT_BYTES: usize = 256;
 /// The slots that are searched for stale entries whenever a lookup meets one; a power of two.
 const SWEPT_SLOTS: usize = 32;
 /// How often a thread empties its match caches.
 const CACHE_LIFETIME_MS: u64 = 60_000;
+/// So many matching subscriptions count as one unit of [work](Stager::charge).
+const SLOTS_PER_WORK: usize = 4;
 
 /// The kind of connection or internal client that a message comes from or goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -299,6 +313,8 @@ pub struct Fanout {
     next_swept: usize,
     /// When the caches are next emptied, in the server's ticks.
     caches_expire: u64,
+    /// What was put into the caches since they were emptied, including replaced entries.
+    cached_bytes: usize,
     random: u64,
     scratch: Matches<Arc<Subscription>>,
     /// The services of other accounts that the message has come through.
@@ -313,6 +329,8 @@ pub struct Fanout {
     pub trace: bool,
     /// The trace of the message being delivered, if it is traced.
     pub tracer: Option<Box<Tracer>>,
+    /// What MQTT connections have got of the message being delivered.
+    pub(crate) conversions: Conversions,
     /// Deliveries by this thread in the publishers' accounts, since the last `take_traffic`.
     traffic: TrafficBatch,
     /// Deliveries in other accounts through service imports, which those accounts have already
@@ -332,6 +350,7 @@ impl Fanout {
             inboxes: replies::InboxCache::default(),
             next_swept: 0,
             caches_expire: CACHE_LIFETIME_MS,
+            cached_bytes: 0,
             random: seed | 1,
             scratch: Matches::new(),
             hops: Vec::new(),
@@ -340,6 +359,7 @@ impl Fanout {
             drop_when_gated,
             trace: false,
             tracer: None,
+            conversions: Conversions::default(),
             traffic: TrafficBatch::default(),
             elsewhere: TrafficBatch::default(),
             forwarded: ForwardedTraffic::default(),
@@ -402,7 +422,14 @@ impl Fanout {
 
         // Read before matching: a change that comes after makes the entry stale, never wrong.
         let generation = account.sublist().generation();
-        let matches = account.sublist().match_hashed(hash, subject);
+        let matches = if subject.len() <= MAX_SHARED_SUBJECT_BYTES {
+            account.sublist().match_hashed(hash, subject)
+        } else {
+            let mut matches = Matches::new();
+            account.sublist().match_hashed_into(hash, subject, &mut matches);
+            Arc::new(matches)
+        };
+        self.make_room_for(subject, &matches);
         self.slot_tags[at] = SlotTags { cached: tag, candidate: tag };
 
         // Reuse the memory of the old entry, unless a connection still holds it.
@@ -419,6 +446,17 @@ impl Fanout {
         let subject = subject.to_vec();
         slot.insert(Arc::new(CachedMatch { account: account.id, generation, subject, matches }))
             .clone()
+    }
+
+    /// Counts a result that is about to be cached, and empties the caches first if they are full.
+    fn make_room_for(&mut self, subject: &[u8], matches: &Matches<Arc<Subscription>>) {
+        let bytes = subject.len()
+            + matches.slots() * size_of::<Arc<Subscription>>()
+            + matches.queues().len() * CACHED_GROUP_BYTES;
+        if self.cached_bytes + bytes > CACHE_BYTES {
+            self.clear_caches();
+        }
+        self.cached_bytes += bytes;
     }
 
     /// Drops the account's stale entries from the next slots of both caches. A subject that is never
@@ -447,8 +485,9 @@ impl Fanout {
     #[cold]
     pub fn clear_caches(&mut self) {
         self.count_replies();
-        self.inboxes = replies::InboxCache::default();
+        self.inboxes.clear();
         self.cache.fill(None);
+        self.cached_bytes = 0;
     }
 
     /// Delivers to everyone who matches in the account.
@@ -460,6 +499,7 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> Delivered {
+        stager.charge(message.routed_by().len());
         match self.matches(account, message.routed_by()) {
             Ok(cached) => {
                 self.deliver_to(stager, account, cached.matches(), origin, message, share)
@@ -520,6 +560,12 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> Delivered {
+        // Receivers that do not take the message stage nothing, and a gateway matches the reply.
+        stager.charge(matched.slots() / SLOTS_PER_WORK + message.reply.len());
+        if self.hops.is_empty() {
+            self.conversions.reset();
+        }
+
         if account.gateway_replies.any()
             && !matches!(origin.kind, Kind::Router | Kind::Gateway)
             && self.send_back(stager, account, origin, message, &mut *share)
@@ -587,17 +633,20 @@ impl Fanout {
             }
         }
 
-        for group in matched.queues() {
-            any |= self.serve_queue_group(
-                stager,
-                account,
-                matched,
-                group,
-                origin,
-                message,
-                &mut *share,
-                &mut links,
-            );
+        if !matched.queues().is_empty() {
+            let lookups = QueueLookups::new(origin.queues, matched.plain());
+            for group in matched.queues() {
+                any |= self.serve_queue_group(
+                    stager,
+                    account,
+                    &lookups,
+                    group,
+                    origin,
+                    message,
+                    &mut *share,
+                    &mut links,
+                );
+            }
         }
 
         // Links come last, so that each gets one copy with all the queue groups chosen for it.
@@ -616,7 +665,7 @@ impl Fanout {
         &mut self,
         stager: &mut Stager,
         account: &Account,
-        matched: &Matches<Arc<Subscription>>,
+        lookups: &QueueLookups<'_>,
         group: &'m ::sublist::QueueGroup<Arc<Subscription>>,
         origin: &Origin<'_>,
         message: &Message<'_>,
@@ -628,7 +677,7 @@ impl Fanout {
         // message had there.
         let chosen = from_link && !origin.redirected && self.hops.is_empty();
         let all_count = origin.mapped && origin.queues.is_empty();
-        if chosen && !all_count && !origin.queues.contains(&group.name()) {
+        if chosen && !all_count && !lookups.is_chosen(group.name()) {
             return false;
         }
 
@@ -663,14 +712,6 @@ impl Fanout {
             }
             Destination::Link(_) => false,
         };
-        let has_plain = |sub: &'m Arc<Subscription>| {
-            let Destination::Link(remote) = &sub.to else { return false };
-            let is_same = |plain: &Arc<Subscription>| match &plain.to {
-                Destination::Link(other) => Arc::ptr_eq(&other.link, &remote.link),
-                _ => false,
-            };
-            matched.plain().iter().any(is_same)
-        };
 
         let source = origin.source();
         match serve_group(
@@ -678,9 +719,9 @@ impl Fanout {
             members,
             start,
             seed,
-            |sub| member(sub, message, exports),
+            |sub| lookups.member(sub, members.len(), message, exports),
             deliver,
-            has_plain,
+            |sub| lookups.has_plain(sub),
         ) {
             Served::Here => true,
             Served::Nobody => false,
