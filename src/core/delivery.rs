@@ -48,8 +48,6 @@ const CACHE_ENTRIES: usize = 4096;
 /// A thread empties its match caches when it has put this much into them: one result can have all
 /// subscriptions of an account.
 const CACHE_BYTES: usize = 64 * 1024 * 1024;
-/// What a queue group takes in a cached result, besides its slots.
-const CACHED_GROUP_BYTES: usize = 64;
 /// Longer subjects stay out of the sublist's cache, which every change of a wildcard subscription
 /// reads completely.
 const MAX_SHARED_SUBJECT_BYTES: usize = 256;
@@ -450,9 +448,7 @@ impl Fanout {
 
     /// Counts a result that is about to be cached, and empties the caches first if they are full.
     fn make_room_for(&mut self, subject: &[u8], matches: &Matches<Arc<Subscription>>) {
-        let bytes = subject.len()
-            + matches.slots() * size_of::<Arc<Subscription>>()
-            + matches.queues().len() * CACHED_GROUP_BYTES;
+        let bytes = subject.len() + matches.bytes();
         if self.cached_bytes + bytes > CACHE_BYTES {
             self.clear_caches();
         }

@@ -21,11 +21,15 @@ use crate::subscription::{Matches, Subscriber};
 pub const CACHE_MAX: usize = 1024;
 /// Entries that remain after a reduction.
 pub const CACHE_SWEEP: usize = 256;
+/// Bytes of results above which the cache is reduced, to a quarter of them. One wildcard
+/// subscription with a high weight can add megabytes to every result.
+pub(crate) const CACHE_MAX_BYTES: usize = 32 * 1024 * 1024;
 
 const SHARDS: usize = 16;
 
 /// When a subscription is added, a larger cached result that is still in use is dropped rather than
-/// copied: otherwise n subscribers to one subject cost n² copies.
+/// copied: otherwise n subscribers to one subject cost n² copies. A subscription with a higher
+/// weight drops all results that it matches.
 const COPY_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -34,6 +38,8 @@ pub(crate) struct ResultCache<S> {
     /// Allocated when the cache is first enabled; most permission sublists never enable it.
     shards: OnceLock<Box<[Shard<S>]>>,
     entries: AtomicUsize,
+    /// The sum of [`Matches::bytes`] over all entries.
+    bytes: AtomicUsize,
     reducing: AtomicBool,
     /// Matches while there are no shards.
     unsharded_misses: AtomicU64,
@@ -76,6 +82,7 @@ impl<S: Subscriber> ResultCache<S> {
             enabled: AtomicBool::new(false),
             shards: OnceLock::new(),
             entries: AtomicUsize::new(0),
+            bytes: AtomicUsize::new(0),
             reducing: AtomicBool::new(false),
             unsharded_misses: AtomicU64::new(0),
         };
@@ -100,6 +107,10 @@ impl<S: Subscriber> ResultCache<S> {
 
     pub(crate) fn len(&self) -> usize {
         self.entries.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
     }
 
     /// Counts a match that the cache did not answer.
@@ -155,34 +166,47 @@ impl<S: Subscriber> ResultCache<S> {
             let entry = Entry { hash, subject: subject.into(), result: Arc::clone(result) };
             table.insert_unique(hash, entry, |e| e.hash);
             self.entries.fetch_add(1, Ordering::Relaxed);
+            self.bytes.fetch_add(result.bytes(), Ordering::Relaxed);
         }
-        self.len() > CACHE_MAX
+        self.len() > CACHE_MAX || self.bytes() > CACHE_MAX_BYTES
     }
 
-    /// Drops arbitrary entries until at most `CACHE_SWEEP` remain.
+    /// Drops arbitrary entries until at most `CACHE_SWEEP` remain, with at most a quarter of
+    /// `CACHE_MAX_BYTES`.
     pub(crate) fn reduce(&self) {
         if self.reducing.swap(true, Ordering::Acquire) {
             return;
         }
-        let shards = self.shards();
-        for shard in shards {
+        let mut room = CACHE_MAX_BYTES / 4;
+        for shard in self.shards() {
             let mut keep = CACHE_SWEEP.div_ceil(SHARDS);
-            self.retain(shard, |_| {
-                let kept = keep > 0;
-                keep = keep.saturating_sub(1);
+            self.retain(shard, |entry| {
+                let bytes = entry.result.bytes();
+                let kept = keep > 0 && bytes <= room;
+                if kept {
+                    keep -= 1;
+                    room -= bytes;
+                }
                 kept
             });
         }
         self.reducing.store(false, Ordering::Release);
     }
 
-    /// Appends a new subscription to the entries that it matches. Needs the trie's write lock.
+    /// Appends a new subscription to the entries that it matches, or drops them if that takes too
+    /// long or the cache is full. Needs the trie's write lock.
     pub(crate) fn add(&self, hash: u64, subscriber: &S, literal: bool) {
         self.for_affected(hash, subscriber.subject(), literal, |entry| {
+            if subscriber.weight() as usize > COPY_MAX || self.bytes() > CACHE_MAX_BYTES {
+                return false;
+            }
             if entry.result.slots() > COPY_MAX && Arc::get_mut(&mut entry.result).is_none() {
                 return false;
             }
+
+            let before = entry.result.bytes();
             Arc::make_mut(&mut entry.result).push(subscriber);
+            self.bytes.fetch_add(entry.result.bytes() - before, Ordering::Relaxed);
             true
         });
     }
@@ -262,15 +286,22 @@ impl<S: Subscriber> ResultCache<S> {
         if let Ok(mut entry) = table.find_entry(hash, is_it)
             && !keep(entry.get_mut())
         {
+            self.bytes.fetch_sub(entry.get().result.bytes(), Ordering::Relaxed);
             entry.remove();
             self.entries.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    fn retain(&self, shard: &Shard<S>, keep: impl FnMut(&mut Entry<S>) -> bool) {
+    fn retain(&self, shard: &Shard<S>, mut keep: impl FnMut(&mut Entry<S>) -> bool) {
         let mut table = shard.table.write();
         let before = table.len();
-        table.retain(keep);
+        table.retain(|entry| {
+            let kept = keep(entry);
+            if !kept {
+                self.bytes.fetch_sub(entry.result.bytes(), Ordering::Relaxed);
+            }
+            kept
+        });
         self.entries.fetch_sub(before.saturating_sub(table.len()), Ordering::Relaxed);
     }
 

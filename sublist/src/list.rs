@@ -497,13 +497,15 @@ impl<S: Subscriber> Sublist<S> {
         }
         assert_eq!(held, index.count, "the count is that of the subscriptions held");
         let mut cached = 0;
+        let mut bytes = 0;
         self.cache.for_each(|subject, result| {
             cached += 1;
+            bytes += result.bytes();
             let mut expected = Matches::new();
             index.collect(&self.hasher, self.hash(subject), subject, &mut expected);
             assert_eq!(slot_identities(result), slot_identities(&expected), "a cached result");
         });
-        assert_eq!(cached, self.cache.len());
+        assert_eq!((cached, bytes), (self.cache.len(), self.cache.bytes()));
     }
 
     fn hash(&self, subject: &[u8]) -> u64 {

@@ -112,6 +112,9 @@ pub const MAX_WEIGHT_SLOTS: usize = 1 << 18;
 /// overlapping subjects do not cost quadratic time.
 const GROUPS_WITHOUT_INDEX: usize = 32;
 
+/// What a queue group takes in a result, besides its slots.
+const GROUP_BYTES: usize = 64;
+
 /// Emptied member lists kept by a buffer: enough for the usual number of groups.
 const SPARE_LISTS: usize = 16;
 
@@ -165,6 +168,11 @@ impl<S: Subscriber> Matches<S> {
     /// Plain subscriptions plus slots of all queue groups.
     pub fn slots(&self) -> usize {
         self.queues.iter().fold(self.plain.len(), |n, g| n.saturating_add(g.members.len()))
+    }
+
+    /// About how much memory the slots and groups take, without spare capacity. Caches count this.
+    pub fn bytes(&self) -> usize {
+        self.slots() * size_of::<S>() + self.queues.len() * GROUP_BYTES
     }
 
     /// Empties the result and keeps a bounded part of its memory for the next one.

@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Barrier};
 
 use super::*;
-use crate::cache::{CACHE_MAX, CACHE_SWEEP};
+use crate::cache::{CACHE_MAX, CACHE_MAX_BYTES, CACHE_SWEEP};
 use crate::subscription::{MAX_WEIGHT_SLOTS, Subscription};
 
 #[derive(Debug)]
@@ -478,6 +478,36 @@ fn cache_over_its_maximum_is_reduced() {
         list.match_subject(format!("bar-{i}").as_bytes());
         assert!(list.cache_count() <= CACHE_MAX);
     }
+    list.check_invariants();
+}
+
+/// One line of a leafnode used to add 2 MiB to each of 1,024 results.
+#[test]
+fn heavy_weights_do_not_fill_the_cache_beyond_its_bytes() {
+    let list = List::with_cache();
+    list.match_subject(b"before");
+    list.insert(remote(">", "q", 1 << 18)).unwrap();
+    assert_eq!(list.cache_count(), 0);
+
+    for i in 0..20 {
+        assert_eq!(list.match_subject(format!("s.{i}").as_bytes()).slots(), 1 << 18);
+        assert!((1..=CACHE_MAX_BYTES).contains(&list.cache.bytes()));
+    }
+}
+
+#[test]
+fn new_subscriptions_do_not_grow_the_cache_beyond_its_bytes() {
+    let list = List::with_cache();
+    for i in 0..CACHE_MAX {
+        list.match_subject(format!("s.{i}").as_bytes());
+    }
+    for _ in 0..6 {
+        list.insert(remote(">", "q", 1000)).unwrap();
+        // The last result to grow may cross the limit.
+        assert!(list.cache.bytes() <= CACHE_MAX_BYTES + 8000);
+    }
+    list.cache.for_each(|_, result| assert_eq!(result.slots(), 6000));
+    list.set_cache_enabled(false);
     list.check_invariants();
 }
 
