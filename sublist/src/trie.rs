@@ -20,7 +20,7 @@ use std::ops::Range;
 use crate::arena::Arena;
 use crate::edges::Edges;
 use crate::interest::{Added, Interest, Removed};
-use crate::subject::{FULL_WILDCARD, PARTIAL_WILDCARD, Tokens, has_empty_token, tokens};
+use crate::subject::{FULL_WILDCARD, PARTIAL_WILDCARD, has_empty_token, tokens};
 use crate::subscription::Subscriber;
 use crate::token::NodeToken;
 
@@ -31,6 +31,9 @@ const ROOT: NodeId = 0;
 const NO_CHILD: NodeId = 0;
 /// Set in [`Node::below`] when the rest of it is a number of folded `*`, not a child.
 const FOLDED: u32 = 1 << 31;
+/// A longer subject is split and hashed once before a match, instead of on each branch. For a short
+/// one, that would cost more than it saves.
+const MAX_RESCANNED_BYTES: usize = 256;
 
 /// Invariants: every node but the root has an interest or a child; `literal_children` counts
 /// the edges from that node; a node with folded `*` has no child, and the root has none folded.
@@ -164,15 +167,32 @@ impl<S: Subscriber> Trie<S> {
         &'a self,
         hasher: &RandomState,
         subject: &[u8],
-        mut visit: impl FnMut(&'a Interest<S>) -> bool,
+        visit: impl FnMut(&'a Interest<S>) -> bool,
     ) {
         if self.nodes.is_empty() || has_empty_token(subject) {
             return;
         }
 
+        if subject.len() <= MAX_RESCANNED_BYTES {
+            self.walk(tokens(subject), |token| (token, token_hash(hasher, token)), visit);
+        } else {
+            let hashed: SmallVec<[(&[u8], u64); 16]> =
+                tokens(subject).map(|token| (token, token_hash(hasher, token))).collect();
+            self.walk(hashed.iter(), |token| *token, visit);
+        }
+    }
+
+    /// Follows every branch that fits the tokens of `subject`. `with_hash` returns a token's bytes
+    /// and its [`token_hash`].
+    fn walk<'a, 't, T: Iterator + Clone>(
+        &'a self,
+        subject: T,
+        with_hash: impl Fn(T::Item) -> (&'t [u8], u64),
+        mut visit: impl FnMut(&'a Interest<S>) -> bool,
+    ) {
         // Branches still to be followed: a node, its path and the tokens below it.
-        let mut branches: SmallVec<[(NodeId, PathHash, Tokens<'_>); 8]> = SmallVec::new();
-        let mut at = (ROOT, PathHash::ROOT, tokens(subject));
+        let mut branches: SmallVec<[(NodeId, PathHash, T); 8]> = SmallVec::new();
+        let mut at = (ROOT, PathHash::ROOT, subject);
         loop {
             let (id, path, mut rest) = at;
             let node = self.node(id);
@@ -195,7 +215,8 @@ impl<S: Subscriber> Trie<S> {
                     return;
                 }
                 if node.literal_children > 0 {
-                    let path = path.literal(hasher, token);
+                    let (token, hash) = with_hash(token);
+                    let path = path.then(hash);
                     next = self.literal_child(id, token, path).map(|child| (child, path));
                 }
                 if node.partial_child() != NO_CHILD {
@@ -230,10 +251,11 @@ impl<S: Subscriber> Trie<S> {
         let mut level: SmallVec<[(NodeId, PathHash); 8]> = SmallVec::new();
         level.push((ROOT, PathHash::ROOT));
         for token in tokens(prefix) {
+            let mut hash = None;
             for (id, path) in std::mem::take(&mut level) {
                 let node = self.node(id);
                 if node.literal_children > 0 {
-                    let path = path.literal(hasher, token);
+                    let path = path.then(*hash.get_or_insert_with(|| token_hash(hasher, token)));
                     level.extend(self.literal_child(id, token, path).map(|child| (child, path)));
                 }
                 if node.partial_child() != NO_CHILD {
@@ -542,7 +564,7 @@ impl PathHash {
     const ROOT: Self = Self(0);
 
     fn literal(self, hasher: &RandomState, token: &[u8]) -> Self {
-        self.then(hasher.hash_one(token))
+        self.then(token_hash(hasher, token))
     }
 
     /// A literal `*` cannot be below a node, so any fixed number will do for the wildcard.
@@ -558,4 +580,17 @@ impl PathHash {
     fn edge(self) -> u32 {
         (self.0 >> 32) as u32
     }
+}
+
+#[inline]
+fn token_hash(hasher: &RandomState, token: &[u8]) -> u64 {
+    #[cfg(test)]
+    HASHED_BYTES.set(HASHED_BYTES.get() + token.len());
+    hasher.hash_one(token)
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The bytes of tokens that this thread has hashed.
+    pub(crate) static HASHED_BYTES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }

@@ -141,7 +141,10 @@ fn token() -> impl Strategy<Value = &'static str> {
 }
 
 fn subject() -> impl Strategy<Value = String> {
-    prop::collection::vec(token(), 1..5).prop_map(|tokens| tokens.join("."))
+    // The trie splits long subjects ahead, and short ones on its way.
+    let long = "c".repeat(260);
+    prop::collection::vec(token(), 1..5)
+        .prop_map(move |tokens| tokens.join(".").replace("cc", &long))
 }
 
 fn valid_subject() -> impl Strategy<Value = String> {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Barrier};
 use super::*;
 use crate::cache::{CACHE_MAX, CACHE_MAX_BYTES, CACHE_SWEEP};
 use crate::subscription::{MAX_WEIGHT_SLOTS, Subscription};
+use crate::trie::HASHED_BYTES;
 
 #[derive(Debug)]
 pub(super) struct Sub {
@@ -509,6 +510,26 @@ fn new_subscriptions_do_not_grow_the_cache_beyond_its_bytes() {
     list.cache.for_each(|_, result| assert_eq!(result.slots(), 6000));
     list.set_cache_enabled(false);
     list.check_invariants();
+}
+
+#[test]
+fn a_long_token_is_read_once_however_many_branches_reach_it() {
+    let list = List::without_cache();
+    for mix in 0..64_u32 {
+        let prefix: String =
+            (0..6).map(|bit| if mix & (1 << bit) == 0 { "a." } else { "*." }).collect();
+        for end in ["z.*", "*.*"] {
+            list.insert(plain(&format!("{prefix}{end}"))).unwrap();
+        }
+    }
+    let prefix = "a.".repeat(6) + &"x".repeat(4000);
+    let subject = format!("{prefix}.end");
+
+    HASHED_BYTES.set(0);
+    assert_eq!(list.match_subject(subject.as_bytes()).plain().len(), 64);
+    assert!(HASHED_BYTES.take() <= subject.len());
+    assert!(!list.index.read().trie.has_literal_after(&list.hasher, prefix.as_bytes()));
+    assert!(HASHED_BYTES.take() <= prefix.len());
 }
 
 #[test]
