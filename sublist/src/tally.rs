@@ -13,6 +13,16 @@ use slab::Slab;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+/// The subject, queue group and origin of an ordinary subscription are together shorter than this.
+const ORDINARY_BYTES: usize = 256;
+
+/// For how many ordinary subscriptions this one counts in a batch. Counting it hashes its names,
+/// and sending it copies them.
+pub fn cost(subscription: &impl Subscriber) -> usize {
+    let queue = subscription.queue().unwrap_or_default();
+    1 + (subscription.subject().len() + queue.len() + subscription.origin().len()) / ORDINARY_BYTES
+}
+
 /// Subscriptions of one subject, queue group and leaf cluster; members of a queue group count by
 /// weight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -238,8 +248,9 @@ impl<S: Subscriber> Tally<S> {
         }
     }
 
-    /// Calls `notify` for at most `max` unread changes, oldest first. `notify` returns whether the
-    /// peer knows of the interest from now on. Returns whether more changes remain.
+    /// Calls `notify` for unread changes, oldest first, until their [`cost`] reaches `max`.
+    /// `notify` returns whether the peer knows of the interest from now on. Returns whether more
+    /// changes remain.
     pub fn read(
         &mut self,
         reader: &Reader,
@@ -249,9 +260,14 @@ impl<S: Subscriber> Tally<S> {
         let Some(state) = self.readers.get_mut(reader.0) else { return false };
         let mut ended = Vec::new();
         let unread = self.order.range((Bound::Excluded(state.read_to), Bound::Unbounded));
-        for (&changed, &at) in unread.take(max) {
+        let mut spent = 0;
+        for (&changed, &at) in unread {
+            if spent >= max {
+                break;
+            }
             state.read_to = changed;
             let Some(entry) = self.entries.get_mut(at) else { continue };
+            spent += cost(&entry.like);
             let known = state.knows(at);
             let exists = entry.counts.total() > 0;
             if !known && !exists {

@@ -29,7 +29,8 @@ use parser::link::encode::InterestLine;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// The maximum number of subscriptions sent in one batch.
+/// The maximum number of subscriptions sent in one batch. Long ones count as several
+/// ([`::sublist::tally::cost`]), so that a batch has at most about 1 MiB of subjects.
 const AT_A_TIME: usize = 4096;
 /// No more interest is sent while the connection has more pending output than this.
 const PENDING_BYTES: usize = 1024 * 1024;
@@ -231,7 +232,8 @@ impl InterestSender {
                 };
                 more = account.read_interest(follower, AT_A_TIME, encode);
                 if more {
-                    // Other connections have their turn first.
+                    // Other connections have their turn first, and then the other accounts.
+                    self.unread.rotate_right(1);
                     break;
                 }
                 self.repeated.remove(&id);

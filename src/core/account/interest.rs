@@ -9,15 +9,15 @@
 use super::Account;
 use crate::core::delivery::Kind;
 use crate::core::subscription::{Destination, Subscription};
-use ::sublist::tally::{Change, Part, Reader, Tally};
+use ::sublist::tally::{Change, Part, Reader, Tally, cost};
 use ::sublist::{ScanCursor, ScanStep, Sublist, SublistError, SublistStats, Subscription as _};
 use parking_lot::Mutex;
 use slab::Slab;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The maximum number of subscriptions that are counted while the interest lock is held once: about
-/// a millisecond of work.
+/// The most ordinary subscriptions that are counted while the interest lock is held once: about a
+/// millisecond of work.
 const COUNT_STEP: usize = 4096;
 /// The most scan steps of the sublist in one turn; enough to find [`COUNT_STEP`] subscriptions in a
 /// full table.
@@ -68,8 +68,11 @@ impl InterestState {
             }
         }
 
-        for _ in 0..COUNT_STEP {
-            let Some(subscription) = self.uncounted.pop() else { break };
+        let mut spent = 0;
+        while spent < COUNT_STEP
+            && let Some(subscription) = self.uncounted.pop()
+        {
+            spent += cost(&subscription);
             self.count(&subscription, false);
         }
 
@@ -400,6 +403,32 @@ mod tests {
         while read_once() {}
         known.retain(|subject| !subject.starts_with(b"_R_."));
         assert!(known == all.iter().map(|s| s.subject().to_vec()).collect());
+    }
+
+    /// A batch used to be 4,096 subscriptions of any length, which could overflow a route.
+    #[test]
+    fn long_subjects_are_counted_and_read_in_smaller_batches() {
+        let account = account();
+        let long = "x".repeat(60_000);
+        for n in 0..60 {
+            account.subscribe(&subscription(&account, &format!("{n}.{long}"))).expect("a subject");
+        }
+
+        // The first follower has them counted, and the second finds them all in the tally.
+        for max in [usize::MAX, 4096] {
+            let follower = account.follow(Arc::new(|| {}));
+            let mut total = 0;
+            let mut more = true;
+            while more {
+                let before = total;
+                more = account.read_interest(&follower, max, |change| {
+                    total += usize::from(change.like.subject().len() > long.len());
+                    true
+                });
+                assert!(total - before <= 18, "about 1 MiB");
+            }
+            assert_eq!(total, 60);
+        }
     }
 
     #[test]
