@@ -6,7 +6,9 @@
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, StreamConfig};
 use crate::stream::transform_of;
-use sublist::subject;
+use sublist::gsl::SimpleSublist;
+use sublist::subject::{self, Tokenized};
+use sublist::transform::SubjectTransform;
 
 /// Metadata key: the subject to which messages are published at `max_deliver` or TERM.
 pub const DEAD_LETTER_SUBJECT: &str = "dead_letter_subject";
@@ -21,6 +23,11 @@ const DEFAULT_MAX_HELD: u32 = 65_536;
 const MAX_COUNT: u32 = 1_000_000;
 /// Keeps the control line of a dead letter below the limit of routes and leafnodes.
 const MAX_SUBJECT_LEN: usize = 1024;
+/// About how many bytes the update of a stream reads in search of a cycle: enough for 20,000
+/// ordinary consumers. A cycle harms only its own account, but a long search would hold up others.
+const MAX_SEARCHED_BYTES: usize = 8 << 20;
+/// One step of a match takes about as long as reading this many bytes.
+const BYTES_OF_A_STEP: usize = 32;
 
 impl ConsumerConfig {
     /// Where dead letters go, if the consumer has a valid subject for them.
@@ -80,11 +87,9 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
     if !is_dead_letter_subject(target) {
         return refuse(DEAD_LETTER_SUBJECT, "must be a literal subject that is not reserved");
     }
-    let covers = |filter: &str| subject::match_literal(target.as_bytes(), filter.as_bytes());
-    let stored = stored_subjects(target.as_bytes(), stream);
-    let is_consumed = config.filters().next().is_none()
-        || config.filters().any(|filter| subject::subjects_overlap(&stored, filter.as_bytes()));
-    if is_consumed && stream.subjects.iter().any(|subject| covers(subject)) {
+    let published = Tokenized::new(target.as_bytes());
+    let is_stored = stream.subjects.iter().any(|subject| published.overlaps(subject.as_bytes()));
+    if is_stored && consumes(config, target, transform_of(stream).as_ref()) {
         return refuse(
             DEAD_LETTER_SUBJECT,
             "forms a cycle: the consumer would get its dead letters",
@@ -93,10 +98,62 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
     Ok(())
 }
 
+/// Checks that a stream's new subjects or transform give no consumer its own dead letters.
+///
+/// # Errors
+/// `10069` with the name of the first such consumer.
+pub(crate) fn check_stream_update(
+    old: &StreamConfig,
+    new: &StreamConfig,
+    consumers: &[(&str, &ConsumerConfig)],
+) -> Result<(), ApiError> {
+    let is_same = old.subjects == new.subjects && old.subject_transform == new.subject_transform;
+    if is_same || consumers.iter().all(|(_, config)| config.dead_letter_subject().is_none()) {
+        return Ok(());
+    }
+
+    let mut subjects = SimpleSublist::new();
+    for subject in new.subjects.iter() {
+        // The list refuses only invalid subjects, on which a stream gets nothing.
+        let _ = subjects.insert(subject.as_bytes(), ());
+    }
+    let transform = transform_of(new);
+    let destination_len = transform.as_ref().map_or(0, |it| it.destination().len());
+
+    let mut searched = 0;
+    for &(name, config) in consumers {
+        let Some(target) = config.dead_letter_subject() else { continue };
+        let mut is_stored = false;
+        let steps = subjects.match_counting(target.as_bytes(), |_| is_stored = true);
+        searched += target.len() + steps * BYTES_OF_A_STEP;
+        if is_stored {
+            if consumes(config, target, transform.as_ref()) {
+                return Err(ErrorKind::StreamUpdate.with(format!(
+                    "change forms a cycle: consumer {name} would get its dead letters"
+                )));
+            }
+            // Every few bytes of the destination can be a function that reads the whole subject.
+            searched += destination_len * (1 + target.len() / 4);
+            searched += config.filters().map(str::len).sum::<usize>();
+        }
+        if searched > MAX_SEARCHED_BYTES {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Whether a consumer may get a message that its stream has received on `target`.
+fn consumes(config: &ConsumerConfig, target: &str, transform: Option<&SubjectTransform>) -> bool {
+    let subjects = stored_subjects(target.as_bytes(), transform);
+    let stored = Tokenized::new(&subjects);
+    config.filters().next().is_none()
+        || config.filters().any(|filter| stored.overlaps(filter.as_bytes()))
+}
+
 /// A filter for the subjects under which a stream stores what is published to `target`.
-fn stored_subjects(target: &[u8], stream: &StreamConfig) -> Vec<u8> {
-    let transform = transform_of(stream);
-    let with = |random: u32| transform.as_ref()?.match_subject(target, || random).ok();
+fn stored_subjects(target: &[u8], transform: Option<&SubjectTransform>) -> Vec<u8> {
+    let with = |random: u32| transform?.match_subject(target, || random).ok();
     let (Some(lowest), Some(highest)) = (with(0), with(u32::MAX)) else { return target.to_vec() };
 
     // A token that depends on chance may be any.

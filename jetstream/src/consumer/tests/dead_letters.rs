@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::SubjectTransformConfig;
-use crate::consumer::config::extensions::DEAD_LETTER_SUBJECT;
+use crate::consumer::config::extensions::{DEAD_LETTER_SUBJECT, check_stream_update};
 use crate::headers;
 
 const STORED: &str = r#"{"stream":"DEAD","seq":1}"#;
@@ -174,5 +174,11 @@ fn a_cycle_depends_on_the_subject_under_which_the_stream_stores_a_dead_letter() 
         config.metadata.insert(DEAD_LETTER_SUBJECT, "dead");
         let result = validate::check(&config, &stream, &ConsumerLimits::default(), false);
         assert_eq!(result.is_err(), is_cycle, "{source} {destination} {filter}");
+
+        let consumers = [("C", &config)];
+        let mut old = stream.clone();
+        assert_eq!(check_stream_update(&old, &stream, &consumers), Ok(()), "nothing changes");
+        old.subject_transform = None;
+        assert_eq!(check_stream_update(&old, &stream, &consumers).is_err(), is_cycle);
     }
 }

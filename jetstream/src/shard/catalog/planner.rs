@@ -10,6 +10,7 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
 use crate::api::responses::AccountLimits;
 use crate::config::{ConsumerConfig, StreamConfig};
+use crate::consumer::config::extensions;
 use crate::shard::accounts::usage;
 use crate::shard::accounts::usage::{Tiers, UNTIERED};
 use crate::shard::catalog::validate::{CatalogView, Planned};
@@ -197,10 +198,13 @@ impl Planner<'_> {
             || (self.is_tiered() && config.num_replicas < old.num_replicas);
         self.check_limits(scope, &config, added, is_new)?;
 
-        let limits =
-            consumers.map(|(name, own)| (name, own.inactive_threshold, own.max_ack_pending));
+        let consumers: Vec<_> = consumers.collect();
+        let limits = consumers
+            .iter()
+            .map(|&(name, own)| (name, own.inactive_threshold, own.max_ack_pending));
         check_consumer_limits(old, &config, limits)?;
         streams.check_overlap(&config)?;
+        extensions::check_stream_update(old, &config, &consumers)?;
         Ok(config)
     }
 
