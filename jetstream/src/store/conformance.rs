@@ -8,6 +8,7 @@ use crate::config::{DiscardPolicy, StorageType, StreamConfig};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
+use crate::store::read_budget::{ALLOWANCE, quickly};
 use crate::store::{
     DiscardNewCheck, Lookup, NewMessage, PurgeRequest, RandomSource, Store, StoreEffect, Stored,
 };
@@ -1132,4 +1133,33 @@ pub(crate) fn closed_store_refuses(make: Maker<'_>) {
     let last = bench.store.load_last(&SubjectFilter::new("foo")).map(|_| ());
     assert_eq!(last, Err(StoreError::Closed));
     assert_eq!(bench.store.next_deadline(), None);
+}
+
+/// Once the allowance is spent, a long subject seems not to match. No cursor, count or bound of a
+/// subject may remember that.
+pub(crate) fn read_that_gives_up_changes_no_later_answer(make: Maker<'_>) {
+    type Read = fn(&mut dyn Store, &SubjectFilter) -> Option<u64>;
+    let reads: [(Read, u64); 5] = [
+        (|store, filter| Some(store.load_next(filter, sequence(2)).ok()?.sequence().get()), 70),
+        (|store, filter| Some(store.load_next(filter, sequence(71)).ok()?.sequence().get()), 72),
+        (|store, filter| Some(store.load_last(filter).ok()??.sequence().get()), 75),
+        (|store, filter| Some(store.num_pending(sequence(71), filter, false).ok()?.total), 2),
+        (|store, filter| Some(store.filtered_state(sequence(2), filter).ok()?.messages), 3),
+    ];
+    let mut bench = Bench::new(make, config());
+    let long = "x".repeat(130);
+    for number in 1..=80 {
+        let end = if [1, 70, 72, 75].contains(&number) { "wanted" } else { "other" };
+        bench.put(&format!("foo.{long}.{end}"));
+    }
+
+    let filter = SubjectFilter::new("foo.*.wanted");
+    let store = &mut *bench.store;
+    for (read, expected) in reads {
+        for mut allowance in (0..20_000).step_by(128).chain([ALLOWANCE]) {
+            let tried = quickly(store, &mut allowance, |store| read(store, &filter));
+            assert!(tried.is_none_or(|found| found == Some(expected)), "{tried:?} for {expected}");
+        }
+        assert_eq!(read(store, &filter), Some(expected));
+    }
 }

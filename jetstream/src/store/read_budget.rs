@@ -75,7 +75,8 @@ impl ReadMeter {
     }
 
     /// Matches one subject of a scan, and pays for what that costs beyond an ordinary match. False
-    /// if the read gives up.
+    /// if the read gives up. Its result is discarded then, so the store must keep nothing that
+    /// follows from a mismatch without checking [`ReadMeter::is_exceeded`].
     #[inline]
     pub(crate) fn matches(&self, filter: &SubjectFilter, subject: &[u8]) -> bool {
         let extra = filter.cost() - 1 + subject.len() / BYTES_OF_A_MATCH;

@@ -242,3 +242,8 @@ fn deletes_of_a_replica_are_followed() {
 fn closed_store_refuses() {
     conformance::closed_store_refuses(&make);
 }
+
+#[test]
+fn read_that_gives_up_changes_no_later_answer() {
+    conformance::read_that_gives_up_changes_no_later_answer(&make);
+}

@@ -280,3 +280,8 @@ fn deletes_of_a_replica_are_followed() {
 fn closed_store_refuses() {
     on_every_form(conformance::closed_store_refuses);
 }
+
+#[test]
+fn read_that_gives_up_changes_no_later_answer() {
+    on_every_form(conformance::read_that_gives_up_changes_no_later_answer);
+}
