@@ -1,15 +1,17 @@
 //! Counting: states of subjects and filters, pending messages, the stream's detailed and binary
 //! state.
 
-use super::FileStore;
 use super::lookup::{Candidate, LOADED_DISCOUNT, last_in_block};
 use super::remove::LAST_BLOCK_IS_BOUND;
+use super::{FileStore, SubjectInfo};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
+use crate::store::read_budget::ReadMeter;
 use crate::store::{MAX_DELETED_LISTED, Pending};
 use crate::types::{LostStreamData, SimpleState, StreamSequence, StreamState};
 use crate::util::work_counter;
+use sublist::stree::SubjectTree;
 
 impl FileStore {
     /// The count and the first and last sequence of the matches at or after `start`.
@@ -79,12 +81,12 @@ impl FileStore {
         let low = self.blocks.partition_point(|block| block.index < lowest);
         let high = self.blocks.partition_point(|block| block.index <= highest);
 
-        let here = self.count_in_block(middle, filter, &candidates, start)?;
+        let here = self.count_in_block(middle, filter, &candidates, middle_block, start)?;
         if middle - low < high - middle {
-            let whole = self.count_in_block(middle, filter, &candidates, 0)?;
+            let whole = self.count_in_block(middle, filter, &candidates, middle_block, 0)?;
             let mut before = whole.saturating_sub(here);
             for position in low..middle {
-                before += self.count_in_block(position, filter, &candidates, 0)?;
+                before += self.count_in_block(position, filter, &candidates, middle_block, 0)?;
             }
             let total: u64 = candidates.iter().map(|one| one.total).sum();
             return Ok(count + total.saturating_sub(before));
@@ -92,18 +94,19 @@ impl FileStore {
 
         count += here;
         for position in middle + 1..high {
-            count += self.count_in_block(position, filter, &candidates, 0)?;
+            count += self.count_in_block(position, filter, &candidates, middle_block, 0)?;
         }
         Ok(count)
     }
 
-    /// How many messages of the candidates, which are all subjects that match and may be here, a
-    /// block holds at or after `start`.
+    /// How many messages of the candidates a block holds at or after `start`. They are all subjects
+    /// that match and may be in the block with the index `middle`.
     fn count_in_block(
         &mut self,
         position: usize,
         filter: &SubjectFilter,
         candidates: &[Candidate],
+        middle: u32,
         start: u64,
     ) -> StoreResult<u64> {
         let Some(block) = self.blocks.get(position).filter(|block| !block.is_empty()) else {
@@ -113,8 +116,21 @@ impl FileStore {
         if !candidates.iter().any(|one| one.may_be_in(index)) {
             return Ok(0);
         }
+
+        // Other blocks also hold matching subjects that lie entirely on one side of the middle one.
+        // The caller has accounted for those.
+        let prefix = filter.literal_prefix();
+        let spans_middle =
+            |info: &SubjectInfo| (info.first_block..=info.last_block).contains(&middle);
+        let is_candidate =
+            |meter: &ReadMeter, subjects: &SubjectTree<SubjectInfo>, subject: &[u8]| {
+                subject.starts_with(prefix)
+                    && meter.matches(filter, subject)
+                    && (index == middle || subjects.find(subject).is_some_and(spans_middle))
+            };
         if start <= block.first.seq
-            && let Some(count) = block.count_known(|subject| self.meter.matches(filter, subject))
+            && let Some(count) =
+                block.count_known(|subject| is_candidate(&self.meter, &self.subjects, subject))
         {
             return Ok(count);
         }
@@ -131,18 +147,15 @@ impl FileStore {
 
         let mut count = 0;
         if candidates.len() > loaded.count_subjects() {
-            let prefix = filter.literal_prefix();
             if start == 0 {
                 loaded.visit_subjects(|subject, messages| {
-                    if subject.starts_with(prefix) && self.meter.matches(filter, subject) {
+                    if is_candidate(&self.meter, &self.subjects, subject) {
                         count += messages;
                     }
                 });
             } else {
                 loaded.visit_from(start, |_, subject| {
-                    let matches =
-                        subject.starts_with(prefix) && self.meter.matches(filter, subject);
-                    count += u64::from(matches);
+                    count += u64::from(is_candidate(&self.meter, &self.subjects, subject));
                     true
                 });
             }

@@ -63,6 +63,23 @@ fn pending_and_filtered_state_agree_with_a_recount() {
     }
 }
 
+/// A subject that lay entirely before or after the start was subtracted or added a second time, if
+/// another one spanned the start.
+#[test]
+fn short_lived_subjects_are_counted_once_beside_lasting_ones() {
+    let mut rig = Rig::small(700, |_| {});
+    rig.put("other", "payload");
+    for number in 2..=150 {
+        let key = if number % 3 == 0 { 0 } else { 1 + number / 7 };
+        rig.put(&format!("a.{key}"), "payload");
+    }
+    // On the way back, the blocks remember their counts.
+    for start in (2..=150_u64).chain((2..=150).rev()) {
+        let pending = rig.store().num_pending(seq(start), &filter("a.*"), false).unwrap();
+        assert_eq!(pending.total, 151 - start, "{start}");
+    }
+}
+
 /// Each consumer with a filter had every block of the stream read for it.
 #[test]
 fn blocks_are_read_once_to_count_their_subjects() {
