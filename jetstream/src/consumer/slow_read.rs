@@ -153,7 +153,15 @@ impl Consumer {
 
     /// Takes the result of [`SlowRead::run`], unless the consumer has moved or changed its filter
     /// since.
-    pub fn end_slow_read(&mut self, read: &SlowRead, next: StreamSequence) {
+    pub fn end_slow_read(&mut self, read: &SlowRead, next: Option<StreamSequence>) {
+        let Some(next) = next else {
+            // The next lookup meets the error itself, but a costly one may give up before it, and
+            // would start job after job.
+            if read.is_long() && matches!(self.reading, Reading::Prepared) {
+                self.reading = Reading::Failed;
+            }
+            return;
+        };
         if next > read.start
             && read.start == self.progress.next_stream
             && read.filter == self.filter

@@ -578,3 +578,18 @@ fn stream_that_tells_of_messages_late_is_followed_all_the_same() {
     assert_eq!(fixture.take_sequences(), [4]);
     assert_eq!(fixture.info().num_pending, 0);
 }
+
+#[test]
+fn a_costly_search_whose_job_has_failed_is_repeated_after_a_pause() {
+    let long = "x".repeat(300);
+    let mut fixture = Fixture::new(push(|config| config.filter_subject = format!("*.{long}")));
+    fixture.publish(&format!("a.{long}"), "");
+    let read = SlowRead { filter: fixture.consumer.filter.clone(), start: StreamSequence::new(1) };
+    fixture.consumer.reading = Reading::Prepared;
+    fixture.consumer.end_slow_read(&read, None);
+
+    fixture.advance_millis(500);
+    assert!(fixture.take_sequences().is_empty());
+    fixture.advance_millis(600);
+    assert_eq!(fixture.take_sequences(), [1]);
+}

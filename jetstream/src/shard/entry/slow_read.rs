@@ -124,7 +124,7 @@ impl StreamEntry {
         let search = move |store: &mut dyn Store| (read.run(store), read);
         store.spawn(cost, search, cx, move |entry, (next, read), cx| {
             entry.readers.end_lease(Reader::Queued, &mut entry.queue);
-            if let Some((entry, next)) = entry.consumers.get_mut(consumer).zip(next) {
+            if let Some(entry) = entry.consumers.get_mut(consumer) {
                 entry.consumer.end_slow_read(&read, next);
             }
             cx.ready.push(Runnable::Consumer(consumer));
