@@ -5,8 +5,9 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Barrier};
 
 use super::*;
-use crate::cache::{CACHE_MAX, CACHE_SWEEP};
+use crate::cache::{CACHE_MAX, CACHE_MAX_BYTES, CACHE_SWEEP};
 use crate::subscription::{MAX_WEIGHT_SLOTS, Subscription};
+use crate::trie::HASHED_BYTES;
 
 #[derive(Debug)]
 pub(super) struct Sub {
@@ -479,6 +480,56 @@ fn cache_over_its_maximum_is_reduced() {
         assert!(list.cache_count() <= CACHE_MAX);
     }
     list.check_invariants();
+}
+
+/// One line of a leafnode used to add 2 MiB to each of 1,024 results.
+#[test]
+fn heavy_weights_do_not_fill_the_cache_beyond_its_bytes() {
+    let list = List::with_cache();
+    list.match_subject(b"before");
+    list.insert(remote(">", "q", 1 << 18)).unwrap();
+    assert_eq!(list.cache_count(), 0);
+
+    for i in 0..20 {
+        assert_eq!(list.match_subject(format!("s.{i}").as_bytes()).slots(), 1 << 18);
+        assert!((1..=CACHE_MAX_BYTES).contains(&list.cache.bytes()));
+    }
+}
+
+#[test]
+fn new_subscriptions_do_not_grow_the_cache_beyond_its_bytes() {
+    let list = List::with_cache();
+    for i in 0..CACHE_MAX {
+        list.match_subject(format!("s.{i}").as_bytes());
+    }
+    for _ in 0..6 {
+        list.insert(remote(">", "q", 1000)).unwrap();
+        // The last result to grow may cross the limit.
+        assert!(list.cache.bytes() <= CACHE_MAX_BYTES + 8000);
+    }
+    list.cache.for_each(|_, result| assert_eq!(result.slots(), 6000));
+    list.set_cache_enabled(false);
+    list.check_invariants();
+}
+
+#[test]
+fn a_long_token_is_read_once_however_many_branches_reach_it() {
+    let list = List::without_cache();
+    for mix in 0..64_u32 {
+        let prefix: String =
+            (0..6).map(|bit| if mix & (1 << bit) == 0 { "a." } else { "*." }).collect();
+        for end in ["z.*", "*.*"] {
+            list.insert(plain(&format!("{prefix}{end}"))).unwrap();
+        }
+    }
+    let prefix = "a.".repeat(6) + &"x".repeat(4000);
+    let subject = format!("{prefix}.end");
+
+    HASHED_BYTES.set(0);
+    assert_eq!(list.match_subject(subject.as_bytes()).plain().len(), 64);
+    assert!(HASHED_BYTES.take() <= subject.len());
+    assert!(!list.index.read().trie.has_literal_after(&list.hasher, prefix.as_bytes()));
+    assert!(HASHED_BYTES.take() <= prefix.len());
 }
 
 #[test]
