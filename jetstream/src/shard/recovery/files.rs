@@ -26,7 +26,7 @@ use crate::util::parallel::{ParallelFor, on_half};
 use crate::util::time::{DateTime, Timestamp};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 const META: &str = "meta.inf";
 const META_SUM: &str = "meta.sum";
@@ -82,6 +82,8 @@ pub struct Files {
     age_rule: AgeRule,
     /// The assignments are from before the start, and no meta leader has confirmed them.
     has_stale_assignments: bool,
+    /// The store may have the state of a cluster. Finding out visits every account.
+    is_of_cluster: Arc<OnceLock<bool>>,
 }
 
 /// The contents of a stream's directory.
@@ -118,6 +120,7 @@ impl Files {
             is_serving: false,
             age_rule: AgeRule::Remove,
             has_stale_assignments: false,
+            is_of_cluster: Arc::default(),
         }
     }
 
@@ -156,6 +159,13 @@ impl Files {
 
     pub(crate) fn settings(&self) -> &Arc<Settings> {
         &self.settings
+    }
+
+    /// Whether a stored stream is a replica that may return to its group. A single server must not
+    /// open it: the group would never learn of any change, not even of an expiry.
+    pub(super) fn is_replica(&self, config: &StreamConfig) -> bool {
+        config.num_replicas > 1
+            && *self.is_of_cluster.get_or_init(|| self.account_with_meta_log() != Ok(None))
     }
 
     /// Opens the store of a stream.

@@ -98,6 +98,19 @@ impl Files {
         Ok(entries.into_iter().map(|entry| entry.name).chain(nested).collect())
     }
 
+    /// The account whose directory has the state of a cluster, if any has.
+    ///
+    /// # Errors
+    /// A directory cannot be read.
+    pub fn account_with_meta_log(&self) -> Result<Option<String>, Unusable> {
+        for account in self.account_entries()? {
+            if self.exists(&self.settings().paths().meta_log(&account.name))? {
+                return Ok(Some(account.name));
+            }
+        }
+        Ok(None)
+    }
+
     /// The accounts and names of the streams that have a directory. For `known` see
     /// [`Files::stored_accounts`].
     ///

@@ -27,6 +27,9 @@ use std::path::PathBuf;
 const OPENED_TOGETHER: usize = 256;
 /// Progress is logged after this many streams.
 const PROGRESS: usize = 1_000;
+/// Why a single server leaves a replica offline.
+const NEEDS_CLUSTER: &str = "it is a replica, and this server is in no cluster: start the server \
+    with its cluster block, or see \"From a cluster to a single server\" in docs/cluster.md";
 
 /// Stored streams of an account that do not run yet.
 pub(crate) struct Recovery {
@@ -255,6 +258,12 @@ impl Shard {
                 Level::Warn,
                 &format!("  Error recovering {path:?}: it holds the stream '{name}'"),
             );
+            return None;
+        }
+
+        if self.files.is_replica(&meta.config) {
+            let stream = OfflineStream::failed(meta.config, path, NEEDS_CLUSTER.to_owned());
+            self.keep_offline(account, stream, out);
             return None;
         }
 

@@ -64,6 +64,7 @@ impl Opened {
             .iter()
             .zip(dirs)
             .filter_map(|(found, dir)| found.as_ref().ok().filter(|found| found.can_run(dir)))
+            .filter(|found| !files.is_replica(&found.meta.config))
             .collect();
         let stores = all_of(files.parallel_for(), &runnable, |stream| {
             let config = repaired(stream.meta.config.clone());

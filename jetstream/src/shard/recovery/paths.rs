@@ -27,6 +27,11 @@ impl StorePaths<'_> {
         self.account(account).join("streams")
     }
 
+    /// The log of a cluster's meta group, if `account` is the system account.
+    pub(crate) fn meta_log(self, account: &str) -> PathBuf {
+        self.account(account).join("_js_").join("_meta_")
+    }
+
     /// Where archives of an account are unpacked before they become streams.
     pub(crate) fn snapshots(self, account: &str) -> PathBuf {
         self.account(account).join("__snapshots__")

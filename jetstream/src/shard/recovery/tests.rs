@@ -1,3 +1,4 @@
+use crate::shard::tests::damage::reconfigure;
 use crate::shard::tests::deletion::{crowded, global};
 use crate::shard::tests::test_server::TestServer;
 use crate::shard::tests::*;
@@ -327,4 +328,29 @@ fn a_first_sequence_is_for_new_streams() {
     server.restart();
     assert_eq!(server.messages("S"), 2);
     assert_eq!(server.publish("S", ""), 3);
+}
+
+/// A member that was started without its cluster block took writes, and differed from then on.
+#[test]
+fn a_single_server_leaves_replicas_alone_while_it_has_the_state_of_a_cluster() {
+    let meta_log = settings().paths().meta_log("SYS");
+    let mut server = TestServer::new();
+    for name in ["TEST", "OWN"] {
+        server.stream(json!({ "name": name }));
+        server.publish_many(name, 3);
+    }
+    server.down_while(|disk| {
+        // Merely opening the store would apply the limit.
+        reconfigure(disk, &json!({"num_replicas": 3, "max_msgs": 1}));
+        disk.create_dir_all(&meta_log).expect("room");
+    });
+    assert_eq!(code(&server.api("STREAM.PURGE.TEST", "")), 10194);
+    assert!(server.engine.check_health("", "", "").is_err());
+    assert_eq!(server.messages("OWN"), 3);
+
+    server.down_while(|disk| {
+        reconfigure(disk, &json!({"max_msgs": -1}));
+        disk.remove_dir_all(&meta_log).expect("removed");
+    });
+    assert_eq!(server.messages("TEST"), 3);
 }
