@@ -85,6 +85,11 @@ fn the_unit_gives_the_server_what_it_needs() {
     ] {
         assert!(unit.lines().any(|own| own == line), "{line}");
     }
+
+    // The server reads /proc/sys, /proc/locks and /sys.
+    for hiding in ["ProcSubset=", "InaccessiblePaths=", "TemporaryFileSystem="] {
+        assert!(!unit.lines().any(|own| own.starts_with(hiding)), "{hiding}");
+    }
 }
 
 #[test]

@@ -234,6 +234,13 @@ pub(super) fn start(
         journal.set_secret(u64::from_le_bytes(secret));
         journal.open();
     }
+    if settings.guarantees.commit.interval().is_some() && disk.cache_id(&logs.store_dir).is_none() {
+        log_notice!(
+            server.core().log,
+            "A crash of this server will count as a power loss: telling them apart needs ext4 or \
+             XFS, /sys and /proc/sys"
+        );
+    }
 
     let clustered = settings.clustered.is_some();
     let engines =
