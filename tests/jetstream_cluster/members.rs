@@ -63,7 +63,7 @@ fn the_log_says_which_servers_are_missing() {
     cluster.client(0).publish("S", "kept");
     eventually("the names are saved", || {
         let names = std::fs::read_to_string(stored(&cluster, 0, "SYS/_js_/members.json"));
-        names.ok().filter(|names| names.matches('S').count() == 3).ok_or(String::new())
+        names.ok().filter(|names| names.contains("S1") && names.contains("S2")).ok_or(String::new())
     });
     cluster.kill(0);
     for n in [1, 2] {

@@ -104,8 +104,8 @@ impl Inspector {
         self.layout.is_encrypted && self.stored.keys.is_none()
     }
 
-    /// Reports the selected streams of the cluster that are not in this directory. No file says
-    /// whose directory it is, so with an empty `server_name` none of them counts as lost.
+    /// Reports the selected streams of the cluster that are not in this directory. Not every
+    /// directory says whose it is, so with an empty `server_name` none of them counts as lost.
     pub fn report_absent(
         &self,
         server_name: &str,

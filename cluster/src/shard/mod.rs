@@ -522,6 +522,7 @@ impl ClusterState {
         cx.out.subscribe(system, client, &forwarded, None, Target::Forwarded);
 
         if cx.shards.is_meta_shard() {
+            self.check_identity(cx)?;
             self.prepare_adoption(cx)?;
             self.disk_reserve = Some(cx.settings.disk_reserve(cx.engine));
             self.start_meta(cx);

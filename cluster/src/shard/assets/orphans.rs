@@ -206,7 +206,7 @@ pub(super) fn adoption_file(cx: &ClusterContext<'_>) -> PathBuf {
 }
 
 /// The accounts and names of this server's streams that have a directory.
-fn all_stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, Unusable> {
+pub(crate) fn all_stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, Unusable> {
     cx.engine.files().stored_stream_names(&cx.engine.accounts().account_names())
 }
 

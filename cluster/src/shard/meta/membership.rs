@@ -4,6 +4,7 @@
 //! offline from the next tick on.
 
 use super::broken_routes::BrokenRoutes;
+use super::identity::Names;
 use super::lost_watchers::LostWatchers;
 use crate::meta::nodes::{Node, Nodes, peer_id};
 use crate::raft::types::{Index, PeerId};
@@ -27,9 +28,6 @@ const UNRESPONSIVE: Time = Time::from_secs(4);
 const INQUIRE_FOR: Time = Time::from_secs(2);
 /// How often the reason for having no meta leader is logged.
 const LEADERLESS_REPORT: Time = Time::from_secs(10);
-/// The file with the names of the members, so that the log can name those that are missing after a
-/// restart.
-const NAMES_FILE: &str = "members.json";
 /// This file exists if the last leafnode connection showed that the server does not extend the
 /// hub's domain.
 const NOT_EXTENDED_FILE: &str = "not-extended";
@@ -47,8 +45,8 @@ pub(crate) struct Servers {
     /// Until when to keep asking a newly seen server, whose RAFT groups may not have subscribed
     /// yet.
     inquire_until: Time,
-    /// The content of [`NAMES_FILE`].
-    saved_names: Vec<String>,
+    /// The content of `names_file`.
+    saved_names: Names,
     names_file: Hint,
     not_extended_file: Hint,
     broken_routes: BrokenRoutes,
@@ -100,10 +98,10 @@ pub(crate) enum ServerEvent {
 
 impl Servers {
     /// Reads the names of the members that the last run knew.
-    pub(crate) fn load_names(&mut self, cx: &mut ClusterContext<'_>) {
-        let names = cx.engine.disk().read(&cx.logs_dir().join(NAMES_FILE)).unwrap_or_default();
-        self.saved_names = serde_json::from_slice(&names).unwrap_or_default();
-        self.saved_names.iter().for_each(|name| cx.nodes.remember(name));
+    pub(super) fn load_names(&mut self, cx: &mut ClusterContext<'_>) -> &Names {
+        self.saved_names = Names::load(cx);
+        self.saved_names.members.iter().for_each(|name| cx.nodes.remember(name));
+        &self.saved_names
     }
 
     /// Records a new member of the meta group that has not published its statistics yet.
@@ -220,12 +218,11 @@ impl Servers {
     }
 
     fn save_names(&mut self, cx: &mut ClusterContext<'_>) {
-        let members = cx.meta_members().iter().filter_map(|peer| cx.nodes.get(*peer));
-        let names: Vec<String> = members.map(|node| node.name.clone()).collect();
+        let names = self.saved_names.updated(cx);
         if cx.meta.leader().is_some() && names != self.saved_names {
-            let path = cx.logs_dir().join(NAMES_FILE);
+            let path = Names::path(cx);
             let content = json!(names).to_string();
-            // The names only make messages clearer; without them, peer ids are shown.
+            // Without the file, the next start shows peer ids and takes any server name.
             self.names_file.set(path, Some(content), cx);
             self.saved_names = names;
         }

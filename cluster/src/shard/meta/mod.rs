@@ -11,6 +11,7 @@
 
 pub(crate) mod broken_routes;
 pub(crate) mod foreign_cluster;
+mod identity;
 pub(crate) mod leader_queue;
 pub(crate) mod legacy_leaders;
 mod lost_watchers;
@@ -223,10 +224,16 @@ impl ClusterState {
         self.meta_snapshots.tick(cx);
     }
 
+    /// Refuses a store directory that was used under another [`identity`]. Must be called before
+    /// anything is written beside the logs.
+    pub(super) fn check_identity(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), String> {
+        identity::check_system_account(cx)?;
+        self.servers.load_names(cx).check_server_name(cx)
+    }
+
     /// Reads the files that the last run left beside the logs. Must be called before the meta
     /// group's log is opened.
     pub(super) fn start_membership(&mut self, cx: &mut ClusterContext<'_>) {
-        self.servers.load_names(cx);
         if cx.settings.is_observer && membership::was_not_extended(cx) {
             self.observe_meta(false, cx);
         }

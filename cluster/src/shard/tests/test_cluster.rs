@@ -465,16 +465,14 @@ impl TestCluster {
                 },
             );
         }
-        if settings.clustered.is_none() {
-            return;
-        }
+        let Some(system_account) = settings.clustered.as_deref() else { return };
         let settings = Settings {
-            server_name: name(server),
+            server_name: settings.server_name.clone(),
             server_id: format!("ID{server}"),
             version: "2.15.0".to_owned(),
             tags: profile.all_tags(server),
             cluster: profile.cluster,
-            system_account: SYSTEM.to_owned(),
+            system_account: system_account.to_owned(),
             expected_servers: match self.settings.expected_servers {
                 0 => self.members.len() as u32,
                 expected => expected,
@@ -489,7 +487,8 @@ impl TestCluster {
             let joined = self.drive(server, shard, |member, now, port| {
                 member.join_cluster(settings.clone(), shared.clone(), seeds.next(), now, port)
             });
-            if joined.is_err() {
+            if let Err(refusal) = joined {
+                self.record(&refusal);
                 return self.kill(server, false);
             }
         }

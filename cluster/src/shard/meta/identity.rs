@@ -1,0 +1,217 @@
+//! Whose store directory this is (docs/cluster.md). The server's name decides which streams are
+//! assigned to it, and the system account where its logs are.
+//!
+//! Invariant: a start is refused only if the directory shows that it would lose data, and before
+//! any log or stream is opened. A directory without a record belongs to whoever starts on it.
+
+use super::NAME;
+use crate::raft::storage::LOGS_DIR;
+use crate::shard::ClusterContext;
+use crate::shard::assets::orphans::all_stored_streams;
+use jetstream::shard::{Level, StreamKey, Unusable};
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+const NAMES_FILE: &str = "members.json";
+
+/// The servers of the last run that had a meta leader.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Names {
+    /// This server; empty if that is unknown.
+    own: String,
+    /// The members of the meta group, so that the log can name those that are missing.
+    pub members: Vec<String>,
+    /// The members that have run at the same time as this server, and so have other directories.
+    /// A former name of this server is not among them.
+    others: Vec<String>,
+}
+
+impl Names {
+    pub(super) fn path(cx: &ClusterContext<'_>) -> PathBuf {
+        cx.logs_dir().join(NAMES_FILE)
+    }
+
+    /// Reads the record. One that cannot be used is logged, and keeps no server from starting.
+    pub(super) fn load(cx: &mut ClusterContext<'_>) -> Names {
+        let path = Names::path(cx);
+        let names = match cx.engine.disk().read_if_exists(&path) {
+            Ok(Some(content)) => Names::decode(&content).map_err(std::io::Error::other),
+            Ok(None) => Ok(Names::default()),
+            Err(error) => Err(error),
+        };
+        names.unwrap_or_else(|error| {
+            cx.out.log(Level::Warn, &format!("Ignoring {}: {error}", path.display()));
+            Names::default()
+        })
+    }
+
+    fn decode(content: &[u8]) -> serde_json::Result<Names> {
+        // Version 0.1 writes only the members.
+        match serde_json::from_slice::<Vec<String>>(content) {
+            Ok(members) => Ok(Names { members, ..Names::default() }),
+            Err(_) => serde_json::from_slice(content),
+        }
+    }
+
+    /// The record that follows this one.
+    pub(super) fn updated(&self, cx: &ClusterContext<'_>) -> Names {
+        let mut next = Names { own: cx.settings.server_name.clone(), ..Names::default() };
+        for node in cx.meta_members().iter().filter_map(|peer| cx.nodes.get(*peer)) {
+            next.members.push(node.name.clone());
+            if node.name != next.own && (node.online || self.others.contains(&node.name)) {
+                next.others.push(node.name.clone());
+            }
+        }
+        next
+    }
+
+    /// Refuses a start under another name that would lose data. Replicas alone do not count: their
+    /// peers have them too.
+    pub(super) fn check_server_name(&self, cx: &ClusterContext<'_>) -> Result<(), String> {
+        let (old, new) = (&self.own, &cx.settings.server_name);
+        // Without meta state, the streams are offered to the cluster under the new name.
+        if old.is_empty()
+            || old == new
+            || cx.engine.files().exists(&cx.logs_dir().join(NAME)) == Ok(false)
+        {
+            return Ok(());
+        }
+
+        let loss = if self.others.contains(new) {
+            format!("the member {new:?} would run without its own streams and votes")
+        } else if let Some(stream) = find_stream(|replicas| replicas <= 1, cx) {
+            format!(
+                "unreplicated streams such as {stream} would be set aside, and deleted within a day"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(format!(
+            "the store directory belongs to the server {old:?}, not to {new:?}: {loss}. Correct \
+             server_name or the volume. To rename a server, first move its streams away under its \
+             old name. To start as {new:?} all the same, delete {}",
+            Names::path(cx).display(),
+        ))
+    }
+}
+
+/// Refuses a start with another system account that would leave replicas without their logs.
+/// Unreplicated streams need none: the new meta group takes them over.
+pub(super) fn check_system_account(cx: &ClusterContext<'_>) -> Result<(), String> {
+    // In doubt the server starts. Its replicas then become conflicts, which are never deleted.
+    let files = cx.engine.files();
+    if files.exists(&cx.logs_dir()) == Ok(false)
+        && let Ok(Some(old)) = files.account_with_meta_log()
+        && let Some(stream) = find_stream(|replicas| replicas > 1, cx)
+    {
+        return Err(format!(
+            "the store directory was used with the system account {old:?}, not with {:?}: \
+             replicated streams such as {stream} would be lost. Correct system_account. To change \
+             it, stop all servers, and on each move '{}' to '{}'",
+            cx.settings.system_account,
+            files.account_dir(&old).join(LOGS_DIR).display(),
+            cx.logs_dir().display(),
+        ));
+    }
+    Ok(())
+}
+
+/// Names a stored stream whose number of replicas `is_wanted`, or cannot be read now. If the
+/// streams cannot be listed, none is set aside either.
+fn find_stream(is_wanted: fn(i64) -> bool, cx: &ClusterContext<'_>) -> Option<String> {
+    let mut streams = all_stored_streams(cx).ok()?.into_iter();
+    let StreamKey { account, name } =
+        streams.find(|it| match cx.engine.stored_stream(&it.account, &it.name) {
+            Ok(stored) => stored.is_some_and(|stored| is_wanted(stored.config.num_replicas)),
+            Err(error) => matches!(error, Unusable::Unreadable(_)),
+        })?;
+    Some(format!("'{account} > {name}'"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::NAMES_FILE;
+    use crate::shard::tests::inspection::LOGS;
+    use crate::shard::tests::script::numbers;
+    use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::disk::{Disk, Durability};
+    use jetstream::shard::Settings;
+    use serde_json::json;
+    use std::path::Path;
+
+    type Change = fn(&mut Settings);
+
+    const NEW_NAME: Change = |it| it.server_name = "new".to_owned();
+    const NAME_OF_A_PEER: Change =
+        |it| it.server_name = if it.server_name == "s0" { "s1" } else { "s0" }.to_owned();
+    const NEW_SYSTEM_ACCOUNT: Change = |it| it.clustered = Some("SYS".into());
+    const NO_CLUSTER: Change = |it| it.clustered = None;
+
+    /// Stopped servers, and one of them that has the ten messages of `S`.
+    fn stopped(replicas: usize) -> (TestCluster, usize) {
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+        cluster.fill(0..10);
+        cluster.seconds(2);
+        let host = cluster.leading("S");
+        (0..3).for_each(|server| cluster.stop(server));
+        (cluster, host)
+    }
+
+    /// Tries one start with other settings. Returns whether the server ran.
+    fn starts_with(cluster: &mut TestCluster, server: usize, change: Change) -> bool {
+        cluster.profiles[server].configure = change;
+        cluster.start(server);
+        let runs = cluster.runs(server);
+        cluster.kill(server, false);
+        cluster.profiles[server].configure = |_| {};
+        runs
+    }
+
+    #[test]
+    fn a_start_with_another_identity_is_refused_only_if_it_would_lose_data() {
+        // Whether it starts with one replica, and with three.
+        let cases = [
+            ("new name", NEW_NAME, [false, true]),
+            ("name of a peer", NAME_OF_A_PEER, [false, false]),
+            ("system account", NEW_SYSTEM_ACCOUNT, [true, false]),
+            ("no cluster", NO_CLUSTER, [true, true]),
+        ];
+        for (case, change, expected) in cases {
+            for (replicas, starts) in [1, 3].into_iter().zip(expected) {
+                let (mut cluster, host) = stopped(replicas);
+                assert_eq!(starts_with(&mut cluster, host, change), starts, "{case}, R{replicas}");
+                (0..3).for_each(|server| cluster.start(server));
+                assert_eq!(cluster.content("S"), numbers(0..10), "{case}, R{replicas}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_directory_without_a_record_of_its_server_takes_any_name() {
+        let (mut cluster, host) = stopped(1);
+        let path = Path::new(LOGS).join(NAMES_FILE);
+        cluster.disk(host).remove_file(&path).expect("a record");
+        assert!(starts_with(&mut cluster, host, NEW_NAME));
+        for content in [r#"["s0","s1","s2"]"#, "damaged"] {
+            let disk = cluster.disk(host);
+            disk.write_atomic(&path, content.as_bytes(), Durability::Synced).expect("room");
+            assert!(starts_with(&mut cluster, host, NEW_NAME), "{content}");
+        }
+    }
+
+    #[test]
+    fn the_system_account_changes_when_the_logs_are_moved() {
+        let (mut cluster, _) = stopped(3);
+        let (old, new) = (Path::new("/js/OLD"), Path::new("/js/$SYS"));
+        for server in 0..3 {
+            cluster.replay_journal(server);
+            cluster.disk(server).rename(new, old).expect("moved");
+            cluster.start(server);
+            assert!(!cluster.runs(server));
+            cluster.disk(server).rename(old, new).expect("moved");
+            cluster.start(server);
+        }
+        assert!(cluster.log().contains("move '/js/OLD/_js_' to '/js/$SYS/_js_'"));
+        assert_eq!(cluster.content("S"), numbers(0..10));
+    }
+}
