@@ -487,12 +487,16 @@ impl Hosting {
                     check_owner(new, cx).map_err(failed)?;
                 }
 
+                let is_restart = attempt.is_starting && created.to_timestamp() < cx.since;
+                if is_restart && !is_replica && orphans::take_back(new, cx).map_err(failed)? {
+                    return Poll::Pending;
+                }
+
                 cx.engine.set_stale_assignments(cx.meta.assignments().is_recovering());
                 let hosted =
                     cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out);
                 let (id, is_new) = ready!(hosted)?;
 
-                let is_restart = attempt.is_starting && created.to_timestamp() < cx.since;
                 if is_new && !is_replica && is_restart {
                     ClusterLog::new(cx.nodes, cx.out).recreated(new, &cx.settings.server_name);
                     // A stream in memory is expected to start empty.

@@ -469,6 +469,63 @@ pub(crate) fn set_aside_unsynced(
         && move_files(account, name, false, cx))
 }
 
+/// Takes back the files of an unreplicated stream that would otherwise start empty: a start under
+/// a wrong name has set them aside. Returns whether they are being moved.
+pub(crate) fn take_back(
+    assigned: &StreamAssignment,
+    cx: &mut ClusterContext<'_>,
+) -> Result<bool, Unusable> {
+    let (account, name) = (assigned.account(), assigned.name());
+    let files = cx.engine.files();
+    // Opening the stream reports a directory that cannot be read.
+    if assigned.stream.config.storage != StorageType::File
+        || files.exists(&files.stream_dir(account, name)) != Ok(false)
+    {
+        return Ok(false);
+    }
+    let Some(from) = latest_orphan(assigned, cx)? else { return Ok(false) };
+
+    let moved = cx.engine.move_stream_back(account, name, &from);
+    moved.map_err(|error| Unusable::unreadable(&from, &error))?;
+    let stream = asset(account, name, None);
+    cx.out.log(Level::Warn, &format!("JetStream takes {stream} back from {}", from.display()));
+    Ok(true)
+}
+
+/// Where this very stream was last set aside. A former replica does not count: it may be behind.
+fn latest_orphan(
+    assigned: &StreamAssignment,
+    cx: &ClusterContext<'_>,
+) -> Result<Option<PathBuf>, Unusable> {
+    let (account, name) = (assigned.account(), assigned.name());
+    let files = cx.engine.files();
+    let label = label_of(account, name);
+    let is_same = |stored: StreamMeta| {
+        stored.created.to_timestamp() == assigned.created.to_timestamp()
+            && stored.config.num_replicas <= 1
+    };
+
+    let mut found = Vec::new();
+    for holder in [cx.settings.system_account.as_str(), account] {
+        let dir = files.account_dir(holder).join(ORPHANS_DIR);
+        for entry in files.list(&dir)? {
+            let path = dir.join(&entry.name);
+            if entry.name.split_once('.').is_some_and(|(_, rest)| rest == label)
+                && if_intact(files.meta_of_set_aside(account, name, &path).map(Some))?
+                    .is_some_and(is_same)
+            {
+                found.push((entry.name, path));
+            }
+        }
+    }
+    Ok(found.into_iter().max().map(|(_, path)| path))
+}
+
+/// What follows the time in the name of a stream that was set aside.
+fn label_of(account: &str, name: &str) -> String {
+    format!("{}.{name}", account.replace('/', ESCAPED_SLASH))
+}
+
 /// Stops a stream and moves its files away.
 fn set_aside(
     account: &str,
@@ -489,7 +546,7 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterCont
     }
 
     let dir = if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR };
-    let label = format!("{}.{}.{name}", cx.now.seconds(), account.replace('/', ESCAPED_SLASH));
+    let label = format!("{}.{}", cx.now.seconds(), label_of(account, name));
     let mut to = cx.logs_dir().with_file_name(dir).join(FileName::of(&label));
     let mut moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
     // Only the attempt tells: a bind mount has the device number of its parent.
@@ -660,5 +717,25 @@ mod tests {
         cluster.seconds(15);
         let files = cluster.disk(host).file_paths();
         assert!(files.iter().any(|it| it.starts_with(conflicts)), "{files:?}");
+    }
+
+    /// After a start under a wrong name, the stream was re-created empty beside its files.
+    #[test]
+    fn an_orphan_that_is_still_assigned_here_is_taken_back() {
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..10);
+        assert_eq!(cluster.consume("c", 4), numbers(0..4));
+        let host = cluster.leading("S");
+        cluster.stop(host);
+        cluster.replay_journal(host);
+
+        let (disk, orphans) = (cluster.disk(host), Path::new("/js/$SYS/.orphans"));
+        disk.create_dir_all(&orphans.join("1700000001.A.S")).expect("a namesake");
+        disk.rename(Path::new("/js/A/streams/S"), &orphans.join("1700000000.A.S")).expect("moved");
+        cluster.start(host);
+        cluster.converge();
+        assert_eq!(cluster.content("S"), numbers(0..10));
+        assert_eq!(cluster.consume("c", 6), numbers(4..10));
     }
 }

@@ -288,6 +288,25 @@ impl Shard {
         self.openings.close(StreamKey::new(account, stream), &mut self.jobs, sync);
         Ok(())
     }
+
+    /// Undoes [`Shard::move_stored_stream`] for a stream that has no directory. The stream is
+    /// opening until a job has made that durable.
+    ///
+    /// # Errors
+    /// When it cannot be renamed. A failure of the job is logged.
+    pub fn move_stream_back(&mut self, account: &str, stream: &str, from: &Path) -> io::Result<()> {
+        let disk = self.files.disk().clone();
+        let streams = self.settings().paths().streams(account);
+        disk.create_dir_all(&streams)?;
+        disk.rename(from, &self.files.stream_dir(account, stream))?;
+        let sync = move || {
+            // The account's directories may be new too.
+            let failed = streams.ancestors().take(3).try_for_each(|dir| disk.sync_dir(dir)).err();
+            Vec::from_iter(failed.map(|e| format!("Could not sync {}: {e}", streams.display())))
+        };
+        self.openings.close(StreamKey::new(account, stream), &mut self.jobs, sync);
+        Ok(())
+    }
 }
 
 #[cfg(test)]

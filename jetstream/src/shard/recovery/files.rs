@@ -312,6 +312,21 @@ impl Files {
         Ok(FoundStream { meta, offline, consumers: Vec::new() })
     }
 
+    /// The metadata of a stream that was set aside in `dir`. Its checksum depends on the name of
+    /// the directory, so it is compared only when the stream is back in its place.
+    ///
+    /// # Errors
+    /// It is missing, damaged or unreadable.
+    pub fn meta_of_set_aside(
+        &self,
+        account: &str,
+        name: &str,
+        dir: &Path,
+    ) -> Result<StreamMeta, Unusable> {
+        let content = self.read_meta(account, dir, name, false)?;
+        serde_json::from_slice(&content).map_err(|error| Unusable::Damaged(error.to_string()))
+    }
+
     /// Durably records where the stream in `dir` was restored. A cluster has that in the stream's
     /// assignment instead.
     pub(crate) fn save_restore_point(&self, dir: &Path, point: &RestorePoint) -> io::Result<()> {
