@@ -365,7 +365,18 @@ impl Shard {
         }
 
         for (name, state) in self.accounts.iter() {
-            if !state.enabled || (!account.is_empty() && name != account) {
+            if !account.is_empty() && name != account {
+                continue;
+            }
+            if !state.enabled {
+                // An operator takes a healthy server as the sign to discard the previous key.
+                let mut own = stored.of(name).iter().filter(|it| self.shard.holds(name, it));
+                if let Some(old) = own.find(|it| self.files.needs_previous_key(name, it)) {
+                    let text = format!(
+                        "JetStream stream '{name} > {old}' needs prev_encryption_key until its account has JetStream"
+                    );
+                    wrong.push(Unhealthy::new(false, [name, old, ""], text));
+                }
                 continue;
             }
             if !stream.is_empty() && !self.shard.holds(name, stream) {

@@ -130,6 +130,11 @@ impl Settings {
         self.clustered.as_deref().unwrap_or(account)
     }
 
+    /// Whether the encryption key is being rotated.
+    pub(crate) fn has_previous_key(&self) -> bool {
+        self.keys.as_ref().is_some_and(|keys| !keys.previous.is_empty())
+    }
+
     /// How the files of an account are encrypted, if they are.
     pub fn encryption(&self, account: &str) -> Option<EncryptionConfig> {
         let keys = self.keys.as_ref()?;

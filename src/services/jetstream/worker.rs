@@ -371,6 +371,10 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
         }
     }
 
+    if let Some(first) = workers.first_mut() {
+        first.drive(|engine, _, out| engine.engine().report_previous_keys(out));
+    }
+
     if let Some(settings) = settings::of_cluster(server.core(), &server.core().options()) {
         let shared = Shared::new(workers.len());
         for worker in &mut *workers {

@@ -312,6 +312,18 @@ impl Files {
         Ok(FoundStream { meta, offline, consumers: Vec::new() })
     }
 
+    /// Whether a stream may still need `prev_encryption_key`. Only opening it changes its key.
+    pub(crate) fn needs_previous_key(&self, account: &str, name: &str) -> bool {
+        let encryption = self.settings.encryption(account);
+        let Some(encryption) = encryption.filter(|_| self.settings.has_previous_key()) else {
+            return false;
+        };
+        match self.disk.read_if_exists(&self.stream_dir(account, name).join(META_KEY)) {
+            Ok(file) => file.is_some_and(|file| encryption.needs_previous_key(name, &file)),
+            Err(_) => true,
+        }
+    }
+
     /// The metadata of a stream that was set aside in `dir`. Its checksum depends on the name of
     /// the directory, so it is compared only when the stream is back in its place.
     ///

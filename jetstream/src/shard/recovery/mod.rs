@@ -15,7 +15,7 @@ use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
 use super::{Host, Level, Shard, StreamEntry};
 use crate::config::{RetentionPolicy, StreamConfig};
 use crate::shard::assets::create::NewStream;
-use crate::shard::{ShardContext, StreamId};
+use crate::shard::{ShardContext, StreamId, StreamKey};
 use crate::text;
 use crate::util::time::Timestamp;
 use files::{FoundConsumer, FoundStream, Unusable, name_of, repaired};
@@ -169,6 +169,34 @@ impl Shard {
     /// could take the name or the subjects of a stored one.
     pub fn end_recovery(&mut self, account: &str) {
         self.accounts.replace_recovery(account, None);
+    }
+
+    /// Logs the accounts with streams whose key this start does not rotate, on whichever shard. It
+    /// waits for the disk, so it is for the start.
+    pub fn report_previous_keys(&self, out: &mut dyn Host) {
+        if !self.settings().has_previous_key() {
+            return;
+        }
+        let mut streams = match self.files.stored_stream_names(&self.accounts.account_names()) {
+            Ok(streams) => streams,
+            Err(error) => {
+                let text = format!("Streams may still need prev_encryption_key: {error}");
+                return out.log(Level::Warn, &text);
+            }
+        };
+
+        // The streams of a cluster's enabled accounts open later, and it is unhealthy until then.
+        streams.retain(|it| {
+            (!self.accounts.is_enabled(&it.account) || self.settings().clustered.is_none())
+                && self.files.needs_previous_key(&it.account, &it.name)
+        });
+        streams.dedup_by(|a, b| a.account == b.account);
+        for StreamKey { account, name } in streams {
+            let text = format!(
+                "Streams such as '{account} > {name}' do not run yet, and need prev_encryption_key until they have"
+            );
+            out.log(Level::Warn, &text);
+        }
     }
 
     /// Starts one stream, or a bounded number of its consumers. False if nothing was left.

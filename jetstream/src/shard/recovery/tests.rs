@@ -354,3 +354,30 @@ fn a_single_server_leaves_replicas_alone_while_it_has_the_state_of_a_cluster() {
     });
     assert_eq!(server.messages("TEST"), 3);
 }
+
+/// The server was healthy and silent, so the operator discarded the only key of these streams.
+#[test]
+fn a_rotation_that_misses_an_account_without_jetstream_says_so() {
+    let disk = Arc::new(SimDisk::new(1));
+    // The keys, whether the account has JetStream, and whether its stream is missed.
+    for (current, previous, is_enabled, is_missed) in [
+        ("old", "", true, false),
+        ("new", "old", false, true),
+        ("new", "old", true, false),
+        ("new", "old", false, false),
+        ("new", "", true, false),
+    ] {
+        let keys = Keys { current: current.into(), previous: previous.into(), cipher: Cipher::Aes };
+        let settings = Settings { keys: Some(keys), ..settings() };
+        let limits = tiers(AccountLimits::UNLIMITED).filter(|_| is_enabled);
+        let mut bench = Bench::with(disk.clone(), settings, &[("$G", limits)]);
+        if is_enabled {
+            assert_eq!(code(&bench.create("S", "")), 0);
+        }
+
+        bench.engine.report_previous_keys(&mut bench.world);
+        let is_logged = bench.world.log.iter().any(|it| it.contains("prev_encryption_key"));
+        assert_eq!([is_logged, bench.engine.check_health("", "", "").is_err()], [is_missed; 2]);
+        bench.engine.stop(bench.now, &mut bench.world);
+    }
+}

@@ -162,6 +162,12 @@ impl EncryptionConfig {
         (AssetKey { cipher: self.cipher, seed: old.seed, nonce }, file)
     }
 
+    /// Whether the previous key opens a key file, and the current one does not.
+    pub(crate) fn needs_previous_key(&self, context: &str, file: &[u8]) -> bool {
+        let current = EncryptionConfig { previous: None, ..self.clone() };
+        current.open_key_file(context, file).is_err() && self.open_key_file(context, file).is_ok()
+    }
+
     /// Opens a key file. The second value tells whether it must be replaced because it is of
     /// another cipher or of the previous key.
     ///
