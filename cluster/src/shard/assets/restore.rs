@@ -339,11 +339,35 @@ mod tests {
     use crate::raft::types::EntryKind;
     use crate::shard::tests::features::{back_up, restore};
     use crate::shard::tests::inspection::figures;
+    use crate::shard::tests::operator::durable;
     use crate::shard::tests::script::{error_code, numbers};
     use crate::shard::tests::test_cluster::TestCluster;
     use crate::shard::tests::volume::flood;
     use serde_json::json;
     use std::time::Duration;
+
+    #[test]
+    fn consumers_are_restored_with_other_replicas_and_beyond_a_lowered_limit() {
+        for (retention, from, to) in [("limits", 3, 1), ("interest", 3, 1), ("interest", 1, 3)] {
+            let mut cluster =
+                TestCluster::with_stream(json!({ "retention": retention, "num_replicas": from }));
+            for name in ["c", "d"] {
+                cluster.add_consumer(durable(name, json!({ "num_replicas": from })));
+            }
+            cluster.fill(0..10);
+            assert_eq!(cluster.consume("c", 4), numbers(0..4));
+            let (mut backup, chunks) = back_up(&mut cluster);
+            cluster.api(0, "STREAM.DELETE.S", "");
+
+            backup["config"]["num_replicas"] = json!(to);
+            backup["config"]["max_consumers"] = json!(1);
+            let restored = restore(&mut cluster, &backup["config"], &chunks);
+            assert_eq!(error_code(&restored), 0, "{retention}, R{to}: {restored}");
+            cluster.seconds(3);
+            assert_eq!(cluster.consume("c", 3), numbers(4..7));
+            assert_eq!(cluster.consume("d", 3), numbers(0..3));
+        }
+    }
 
     #[test]
     fn a_backup_is_restored_to_all_replicas_with_its_consumers() {

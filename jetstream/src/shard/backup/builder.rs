@@ -11,7 +11,9 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
 use crate::api::limits::{check_request_size, encoded_size};
 use crate::backup::{BackupMessage, BackupState, ConsumerBackup, Removals};
-use crate::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, StreamMeta};
+use crate::config::{
+    ConsumerConfig, ConsumerMeta, RetentionPolicy, StorageType, StreamConfig, StreamMeta,
+};
 use crate::consumer::config::{ConsumerLimits, admission, defaults, validate};
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::files::ConsumerDirectory;
@@ -289,7 +291,8 @@ impl StreamBuilder {
         Ok(())
     }
 
-    /// Validates a consumer as a create request would.
+    /// Validates a consumer as a create request would, but accepts what an update of its stream
+    /// would have kept.
     fn check_consumer(
         &self,
         plan: &Plan,
@@ -307,7 +310,19 @@ impl StreamBuilder {
             return Err(ErrorKind::RequiredApiLevel.into());
         }
 
-        let (stream, limits) = (&plan.config, &plan.consumer_limits);
+        // A lowered `max_consumers` removes no consumer. The account's limit still applies.
+        let max_consumers = if plan.config.max_consumers > 0 { i64::MAX } else { -1 };
+        let stream = &StreamConfig { max_consumers, ..plan.config.clone() };
+        let limits = &plan.consumer_limits;
+
+        // The stream may be restored with another number of replicas, which 0 follows.
+        let must_match = stream.retention != RetentionPolicy::Limits;
+        if config.num_replicas > stream.num_replicas
+            || (must_match && (1..stream.num_replicas).contains(&config.num_replicas))
+        {
+            config.num_replicas = 0;
+        }
+
         name.clone_into(&mut config.name);
         let level = config.required_api_level();
         level::set_required(&mut config.metadata, level);

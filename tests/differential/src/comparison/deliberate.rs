@@ -357,6 +357,15 @@ const TABLE: &[Deliberate] = &[
         applies: |cx, at| cx.is("backup") && at.is_position(),
     },
     Deliberate {
+        sentence: "A restore keeps consumers beyond a lowered `max_consumers`",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_refusal = |error: &Value| error.to_string().contains("maximum consumers limit");
+            cx.is("backup") && at.left.is_none() && at.right.as_ref().is_some_and(is_refusal)
+        },
+    },
+    Deliberate {
         sentence: "Backups of the same stream differ in size",
         effect: Effect::Shows,
         modes: ALL,
