@@ -114,6 +114,15 @@ impl FileStore {
         Some((*lost.first()?, *lost.last()?))
     }
 
+    /// Fails while any message awaits repair, which a backup would show as deleted. Beginning a
+    /// backup can find damage, so this comes after that.
+    pub(super) fn check_repaired(&self) -> StoreResult<()> {
+        let Some((first, last)) = self.lost_range() else { return Ok(()) };
+        Err(StoreError::Other(format!(
+            "messages between sequences {first} and {last} await repair from a peer; try again"
+        )))
+    }
+
     /// Fails if a message in `first..=last` awaits repair.
     pub(super) fn check_not_lost(&self, first: u64, last: u64) -> StoreResult<()> {
         if !self.lost.expects_repair || first > last {

@@ -437,11 +437,13 @@ impl Store for FileStore {
     }
 
     fn freeze(&mut self, place: &Path) -> StoreResult<Frozen> {
-        self.freeze_messages(place)
+        let frozen = self.freeze_messages(place)?;
+        self.check_repaired().map(|()| frozen)
     }
 
     fn snapshot(&mut self, request: SnapshotRequest) -> StoreResult<Snapshot> {
-        self.take_snapshot(&request)
+        let snapshot = self.take_snapshot(&request)?;
+        self.check_repaired().map(|()| snapshot)
     }
 
     fn stop(&mut self, now: Timestamp) -> StoreResult<()> {

@@ -204,3 +204,20 @@ fn messages_that_only_this_replica_has_removed_come_back_for_good() {
         assert_eq!(rig.sequences(), [1, 3, 4, 5, 6, 7, 8, 9], "{removed:?}");
     }
 }
+
+#[test]
+fn no_backup_is_taken_while_messages_await_repair() {
+    let mut rig = Rig::new();
+    rig.store().set_replicated(true);
+    rig.put_many("foo", 3);
+    let state = ReplicatedState::decode(&rig.store().encoded_state(0).unwrap()).unwrap();
+    rig.remove(2);
+    rig.store().mark_missing(&state);
+    assert!(rig.store().freeze(&Rig::dir().join("first")).is_err());
+    assert!(rig.store().snapshot(Default::default()).is_err());
+
+    // No replica has the message.
+    rig.store().forget_lost(seq(2), seq(2));
+    assert!(rig.store().freeze(&Rig::dir().join("second")).is_ok());
+    assert!(rig.store().snapshot(Default::default()).is_ok());
+}
