@@ -18,27 +18,37 @@ type Stamp = Option<(u64, u64, u64, i64, i64)>;
 #[derive(Debug, Default)]
 pub(crate) struct CertificateFiles {
     seen: Vec<Stamp>,
+    /// The last attempt has failed. Its cause may end without a new stamp, as by a change of owner.
+    has_failed: bool,
 }
 
 impl CertificateFiles {
     /// Loads new certificates, keys and CAs if the files have changed since the last call. Unusable
-    /// files are logged once, and the old certificates stay in use.
+    /// files are logged once and tried again, and their old certificates stay in use.
     pub(crate) fn follow(&mut self, server: &Arc<Server>) {
-        let now: Vec<Stamp> = blocks(&server.core().options()).flat_map(files).map(stamp).collect();
-        if now == self.seen {
-            return;
-        }
-        self.seen = now;
-        match renew(server) {
-            Ok(false) => {}
-            Ok(true) => {
-                log_notice!(server.core().log, "Reloaded: certificates have changed")
-            }
-            Err(error) => log_warn!(
+        let now = blocks(&server.core().options()).flat_map(files).map(stamp).collect();
+        if let Some(error) = self.renew_if_due(now, || renew(server)) {
+            log_warn!(
                 server.core().log,
                 "Certificates have changed but cannot be used, the old ones stay: {error}"
-            ),
+            );
         }
+    }
+
+    /// Returns the error of `renew`, if it is the first one for these versions of the files.
+    fn renew_if_due(
+        &mut self,
+        now: Vec<Stamp>,
+        renew: impl FnOnce() -> Result<(), String>,
+    ) -> Option<String> {
+        let has_changed = now != self.seen;
+        if !has_changed && !self.has_failed {
+            return None;
+        }
+        let error = renew().err();
+        self.seen = now;
+        self.has_failed = error.is_some();
+        error.filter(|_| has_changed)
     }
 }
 
@@ -64,11 +74,13 @@ fn stamp(file: &str) -> Stamp {
     Some((found.dev(), found.ino(), found.size(), found.mtime(), found.mtime_nsec()))
 }
 
-/// Reads the files again and applies them. Returns whether their content changed.
-fn renew(server: &Arc<Server>) -> Result<bool, String> {
+/// Reads the files again and applies them. A block with an unusable file stays as it is, and does
+/// not hold up the others.
+fn renew(server: &Arc<Server>) -> Result<(), String> {
     let _one_at_a_time = server.begin_reload();
     let old = server.core().options();
     let mut new = Options::clone(&old);
+    let mut outcome = Ok(());
     for tls in [&mut new.tls, &mut new.websocket.tls, &mut new.mqtt.tls, &mut new.http_gateway.tls]
         .into_iter()
         .chain([&mut new.cluster.tls, &mut new.gateway.tls, &mut new.leafnode.tls])
@@ -76,10 +88,14 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
         .chain(new.leafnode.remotes.iter_mut().map(|remote| &mut remote.tls))
         .flatten()
     {
-        tls.read_files(&ProcessEnvironment)?;
+        let mut renewed = tls.clone();
+        match renewed.read_files(&ProcessEnvironment) {
+            Ok(()) => *tls = renewed,
+            Err(error) => outcome = Err(error),
+        }
     }
     if blocks(&old).eq(blocks(&new)) {
-        return Ok(false);
+        return outcome;
     }
 
     // Keep an unchanged configuration, so that TLS sessions can be resumed.
@@ -97,5 +113,25 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
         tls.apply(server.connections(), &server.core().options());
     }
     restart_ocsp(server, &before);
-    Ok(true)
+    log_notice!(server.core().log, "Reloaded: certificates have changed");
+    outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::CertificateFiles;
+
+    /// A new key that belonged to root was not loaded after `chown`.
+    #[test]
+    fn a_failed_renewal_is_repeated_and_reported_once() {
+        let mut files = CertificateFiles::default();
+        let (mut attempts, mut reports) = (0, Vec::new());
+        for _ in 0..5 {
+            reports.extend(files.renew_if_due(vec![None], || {
+                attempts += 1;
+                if attempts < 3 { Err("denied".to_owned()) } else { Ok(()) }
+            }));
+        }
+        assert_eq!((attempts, reports.len()), (3, 1));
+    }
 }
