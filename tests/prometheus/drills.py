@@ -498,7 +498,9 @@ def replica_differs(site, *servers):
     # Leaders spread after a restart, so the server with the wrong copy might lead.
     assert servers[1].succeed("$JS.API.STREAM.INFO.S")["cluster"]["leader"] != site.viewer.name
     site.expect("replica_differs", stream="S")
+    site.viewer.create_consumer(num_replicas=3)
     site.follow("replica_differs")
+    assert site.viewer.succeed("$JS.API.CONSUMER.INFO.S.C")["config"]["num_replicas"] == 3
     eventually("a new leader", lambda: site.run("nats stream cluster step-down S --preferred n0 --force"))
     assert site.viewer.succeed("$JS.API.STREAM.MSG.GET.S", {"seq": 1})["message"]["data"] == "MQ=="
 
