@@ -15,7 +15,7 @@ use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
 use super::{Host, Level, Shard, StreamEntry};
 use crate::config::{RetentionPolicy, StreamConfig};
 use crate::shard::assets::create::NewStream;
-use crate::shard::{ShardContext, StreamId};
+use crate::shard::{ShardContext, StreamId, StreamKey};
 use crate::text;
 use crate::util::time::Timestamp;
 use files::{FoundConsumer, FoundStream, Unusable, name_of, repaired};
@@ -27,6 +27,9 @@ use std::path::PathBuf;
 const OPENED_TOGETHER: usize = 256;
 /// Progress is logged after this many streams.
 const PROGRESS: usize = 1_000;
+/// Why a single server leaves a replica offline.
+const NEEDS_CLUSTER: &str = "it is a replica, and this server is in no cluster: start the server \
+    with its cluster block, or see \"From a cluster to a single server\" in docs/cluster.md";
 
 /// Stored streams of an account that do not run yet.
 pub(crate) struct Recovery {
@@ -168,6 +171,34 @@ impl Shard {
         self.accounts.replace_recovery(account, None);
     }
 
+    /// Logs the accounts with streams whose key this start does not rotate, on whichever shard. It
+    /// waits for the disk, so it is for the start.
+    pub fn report_previous_keys(&self, out: &mut dyn Host) {
+        if !self.settings().has_previous_key() {
+            return;
+        }
+        let mut streams = match self.files.stored_stream_names(&self.accounts.account_names()) {
+            Ok(streams) => streams,
+            Err(error) => {
+                let text = format!("Streams may still need prev_encryption_key: {error}");
+                return out.log(Level::Warn, &text);
+            }
+        };
+
+        // The streams of a cluster's enabled accounts open later, and it is unhealthy until then.
+        streams.retain(|it| {
+            (!self.accounts.is_enabled(&it.account) || self.settings().clustered.is_none())
+                && self.files.needs_previous_key(&it.account, &it.name)
+        });
+        streams.dedup_by(|a, b| a.account == b.account);
+        for StreamKey { account, name } in streams {
+            let text = format!(
+                "Streams such as '{account} > {name}' do not run yet, and need prev_encryption_key until they have"
+            );
+            out.log(Level::Warn, &text);
+        }
+    }
+
     /// Starts one stream, or a bounded number of its consumers. False if nothing was left.
     fn recover_step(
         &mut self,
@@ -255,6 +286,12 @@ impl Shard {
                 Level::Warn,
                 &format!("  Error recovering {path:?}: it holds the stream '{name}'"),
             );
+            return None;
+        }
+
+        if self.files.is_replica(&meta.config) {
+            let stream = OfflineStream::failed(meta.config, path, NEEDS_CLUSTER.to_owned());
+            self.keep_offline(account, stream, out);
             return None;
         }
 
