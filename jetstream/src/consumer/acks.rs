@@ -229,8 +229,21 @@ impl Consumer {
             ));
         }
 
+        self.record_due(stream, now);
         self.redelivery.push(stream);
         self.ready = true;
+    }
+
+    /// Persists and proposes that a message's ack wait is over. The redelivery queue is lost at a
+    /// restart or a change of leader.
+    fn record_due(&mut self, stream: StreamSequence, now: Timestamp) {
+        let Some(wait) = self.ack_wait_of(stream) else { return };
+        let Some(first) = self.progress.pending.get(&stream).map(|it| it.sequence) else { return };
+        // Time 0 would mark it as held.
+        let timestamp = now.saturating_sub(wait).max(Timestamp::from_seconds(1));
+        let last_delivery = self.last_delivery;
+        self.record_delivered(first, stream, 1, timestamp, now);
+        self.last_delivery = last_delivery;
     }
 
     /// Delivers a pending message again after `delay` nanoseconds.

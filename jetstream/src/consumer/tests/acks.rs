@@ -352,3 +352,18 @@ fn acknowledging_all_again_is_confirmed() {
     fixture.answer_with_reply(&got.reply, "inbox", "");
     assert_eq!(fixture.take_statuses(), [("inbox".to_owned(), String::new())]);
 }
+
+#[test]
+fn a_nak_survives_a_restart() {
+    for nak in ["-NAK", "-NAK soon", "-NAK 1s"] {
+        let mut fixture = Fixture::new(pull(|config| config.max_ack_pending = 1));
+        fixture.publish_many(2);
+        fixture.pull("inbox", "1");
+        fixture.respond(&fixture.last_of(1), nak);
+
+        let mut fixture = fixture.restarted();
+        fixture.advance_millis(3_000);
+        fixture.pull("inbox", "1");
+        assert_eq!(fixture.last_of(1).numbers(), (1, 2, 2, 1), "{nak}");
+    }
+}
