@@ -281,6 +281,23 @@ fn a_job_outside_a_narrowed_filter_goes_even_if_the_next_leader_must_remove_it()
 }
 
 #[test]
+fn a_finished_job_goes_even_if_another_consumer_has_taken_over_its_subject() {
+    let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+    cluster.add_consumer(json!({ "filter_subject": "s.*" }));
+    cluster.send_all(&[("s.a", "", "0"), ("s.a", "", "1")]);
+    let job = cluster.fetch("c", 1).pop().expect("a job");
+    let (leader, other) = (cluster.leading("S"), cluster.followers("S")[0]);
+    cluster.hand_over("S.c", other);
+    cluster.add_consumer(json!({ "filter_subject": "s.b" }));
+    cluster.add_durable("d", json!({ "filter_subject": "s.a" }));
+    cluster.kill(leader, false);
+    cluster.ask(other, &text(&job.reply), "+ACK").expect("a confirmation");
+    cluster.seconds(12);
+    cluster.start(leader);
+    assert_eq!(cluster.content("S"), ["1"]);
+}
+
+#[test]
 fn consumers_that_share_a_work_queue_get_all_their_messages_and_remove_no_others() {
     for replicas in [1, 3] {
         let mut cluster =
