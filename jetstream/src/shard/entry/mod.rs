@@ -267,7 +267,7 @@ impl StreamEntry {
 
     /// Starts a stream once its consumers are recovered.
     pub fn begin_stream(&mut self, cx: &mut ShardContext<'_>) {
-        self.release_opened(cx);
+        self.release_opened(false, cx);
         self.queue.resume(cx.ready);
         self.write_stream(cx, |entry, cx| entry.stream.start(cx.now));
     }

@@ -168,14 +168,18 @@ impl StreamEntry {
 
     /// Checks an unreplicated stream that was opened, or was a replica. It may have stopped between
     /// an acknowledgement or a consumer's deletion and the removal of the messages.
-    pub(crate) fn release_opened(&mut self, cx: &mut ShardContext<'_>) {
+    ///
+    /// Unless it `knows_consumers`, it keeps what matches no consumer: one with `mem_storage` leaves
+    /// no files, and its client may create it again.
+    pub(crate) fn release_opened(&mut self, knows_consumers: bool, cx: &mut ShardContext<'_>) {
         let stream = &self.stream;
         if !stream.removes_acknowledged() || stream.is_replicated() {
             return;
         }
 
-        let is_interest = stream.config().retention == RetentionPolicy::Interest;
-        let searches = is_interest && self.is_large();
+        let drops_unwanted =
+            knows_consumers && stream.config().retention == RetentionPolicy::Interest;
+        let searches = drops_unwanted && self.is_large();
         // A consumer needs every message that it takes and has not delivered yet.
         let states = self
             .consumers
@@ -183,12 +187,12 @@ impl StreamEntry {
             .filter_map(|c| c.consumer.committed_state().or(c.consumer.store().state().ok()));
         let delivered = states.map(|state| state.delivered.stream.max(state.ack_floor.stream));
         let delivered = delivered.max().unwrap_or_default().min(stream.last_sequence());
-        let last = if is_interest && !searches { stream.last_sequence() } else { delivered };
+        let last = if drops_unwanted && !searches { stream.last_sequence() } else { delivered };
 
         let range = Range {
             first: StreamSequence::ZERO,
             last,
-            keeps_unwanted: !is_interest,
+            keeps_unwanted: !drops_unwanted,
             prepared: None,
         };
         self.release_range(range, cx);

@@ -534,3 +534,21 @@ fn messages_of_a_former_filter_can_be_acknowledged() {
         assert_eq!(server.messages("Q"), 0, "{policy}");
     }
 }
+
+#[test]
+fn a_restart_keeps_the_messages_of_a_durable_whatever_its_storage() {
+    for retention in ["limits", "interest", "workqueue"] {
+        for in_memory in [false, true] {
+            let mut server = TestServer::new();
+            server.stream(json!({"name": "S", "retention": retention}));
+            let config =
+                json!({"durable_name": "c", "ack_policy": "explicit", "mem_storage": in_memory});
+            server.consumer("S", config.clone());
+            server.publish_many("S", 3);
+            server.restart();
+            assert_eq!(server.messages("S"), 3, "{retention}, in memory: {in_memory}");
+            server.consumer("S", config);
+            assert_eq!(server.pull_one("S", "c").stream_sequence(), 1);
+        }
+    }
+}
