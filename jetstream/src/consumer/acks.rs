@@ -138,6 +138,7 @@ impl Consumer {
                     return true;
                 }
 
+                let floor = self.progress.below_pending(floor);
                 let acknowledged = self.progress.acknowledge_up_to(floor);
                 self.redelivery.keep_from(floor.stream.next());
                 self.record_acked(floor.consumer, floor.stream, turn.now);

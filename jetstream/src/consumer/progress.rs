@@ -143,6 +143,18 @@ impl Progress {
         }
     }
 
+    /// Lowers a new floor to below the deliveries that stay pending. A redelivery has a higher
+    /// consumer sequence than they have, and their acknowledgements would count as repeated.
+    pub(super) fn below_pending(&self, floor: SequencePair) -> SequencePair {
+        match self.pending.range(floor.stream.next()..).next() {
+            // The store and the replicas ignore a floor that does not rise.
+            Some((_, next)) if next.sequence > self.floor.consumer.next() => {
+                SequencePair { consumer: floor.consumer.min(next.sequence.previous()), ..floor }
+            }
+            _ => floor,
+        }
+    }
+
     /// Acknowledges everything up to a delivery.
     pub(super) fn acknowledge_up_to(&mut self, floor: SequencePair) -> Acknowledged {
         self.floor = floor;

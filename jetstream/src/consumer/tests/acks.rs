@@ -55,6 +55,24 @@ fn acknowledging_all_takes_everything_up_to_the_message() {
 }
 
 #[test]
+fn acknowledging_all_by_a_redelivery_leaves_later_messages_answerable() {
+    let mut fixture = Fixture::new(push(|config| config.ack_policy = AckPolicy::All));
+    fixture.publish_many(3);
+    let [first, second, third] = [1, 2, 3].map(|sequence| fixture.last_of(sequence));
+    fixture.take_got();
+    fixture.respond(&first, "-NAK");
+    let again = fixture.take_got().remove(0);
+    fixture.respond(&again, "+ACK");
+    assert_eq!(fixture.positions().1, (1, 1));
+
+    fixture.respond(&third, "-NAK");
+    assert_eq!(fixture.take_sequences(), [3]);
+    fixture.respond(&second, "+ACK");
+    assert_eq!(fixture.positions().1, (2, 2));
+    assert_eq!(fixture.info().num_ack_pending, 1);
+}
+
+#[test]
 fn second_acknowledgement_is_confirmed_and_changes_nothing() {
     let mut fixture = explicit();
     fixture.publish_many(2);
