@@ -54,6 +54,54 @@ impl Context<'_> {
         self.configs(|name| at.is_about(name)).pop().unwrap_or(&Value::Null)
     }
 
+    /// Returns whether a mismatch is about a consumer that starts with each subject's last message.
+    pub(super) fn is_last_per_subject(&self, at: &Mismatch) -> bool {
+        self.config(at)["deliver_policy"] == "last_per_subject"
+    }
+
+    /// Returns what the left side had at the place of a mismatch before this step.
+    pub(super) fn previous(&self, at: &Mismatch) -> Option<&Value> {
+        self.history.last()?.pointer(&format!("/{}", at.path))
+    }
+
+    /// Returns whether the left side's reply about a consumer agrees with the right side's state.
+    pub(super) fn replies_with_right_state(&self, at: &Mismatch) -> bool {
+        let Action::Consumer { on, .. } = &self.step.action else { return false };
+        let field = at.path.trim_start_matches("reply/0/body");
+        self.right["state"][on].pointer(field) == at.left.as_ref()
+    }
+
+    /// Returns whether the left side's delivery counts as pending just what the step delivered
+    /// after it and what it left.
+    pub(super) fn has_exact_pending_count(&self, at: &Mismatch) -> bool {
+        let delivery = self.holder_of(at, "/pending");
+        let state = &self.left["state"][consumer_of(delivery)];
+        let announced = number(&delivery["consumer_seq"]).zip(number(&delivery["pending"]));
+        let actual = state["delivered"]["consumer_seq"].as_u64().zip(state["num_pending"].as_u64());
+        let [announced, actual] = [announced, actual].map(|it| it.map(|(sent, rest)| sent + rest));
+        announced.is_some() && announced == actual
+    }
+
+    /// Returns whether only the left side delivers a message that had a NAK before the consumer
+    /// was last loaded.
+    pub(super) fn redelivers_nak_after_reload(&self, consumer: &str) -> bool {
+        let reloads = self.steps().enumerate().filter(|(_, step)| step.reloads());
+        let before = reloads.map(|(index, _)| index).max().unwrap_or(0);
+        let subject = format!("ADVISORY.CONSUMER.MSG_NAKED.{consumer}");
+        let lists =
+            self.history.iter().take(before).filter_map(|it| it["events"][&subject].as_array());
+        lists.flatten().any(|nak| {
+            let [ours, theirs] = [self.left, self.right].map(|side| {
+                deliveries(side).any(|it| {
+                    consumer_of(it) == consumer
+                        && number(&it["stream_seq"]) == nak["stream_seq"].as_u64()
+                        && number(&it["deliveries"]) > nak["deliveries"].as_u64()
+                })
+            });
+            ours && !theirs
+        })
+    }
+
     /// Returns whether the step left its stream's configuration as it was.
     pub(super) fn is_idle_update(&self) -> bool {
         let Action::Stream { on, .. } = &self.step.action else { return false };
@@ -89,4 +137,21 @@ impl Context<'_> {
         let configs = observations.map(|it| &it["reply"][0]["body"]["config"]);
         configs.filter(|config| config["name"].as_str().is_some_and(&is_wanted)).collect()
     }
+}
+
+/// Returns the parsed reply subjects of a step's deliveries.
+fn deliveries(observation: &Value) -> impl Iterator<Item = &Value> {
+    let others = observation["messages"].as_object().into_iter().flat_map(|lists| lists.values());
+    let messages = others.chain([&observation["reply"]]).filter_map(Value::as_array).flatten();
+    messages.map(|message| &message["reply_to"]).filter(|it| it.is_object())
+}
+
+/// Returns the name that the consumer of a delivery has in the state.
+fn consumer_of(delivery: &Value) -> String {
+    ["stream", "consumer"].map(|name| delivery[name].as_str().unwrap_or_default()).join(".")
+}
+
+/// Parses a token of a reply subject.
+fn number(token: &Value) -> Option<u64> {
+    token.as_str()?.parse().ok()
 }

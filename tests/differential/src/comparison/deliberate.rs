@@ -101,9 +101,12 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            at.has("delivered/consumer_seq")
-                && at.is_left_ahead()
-                && cx.config(at)["deliver_policy"] == "last_per_subject"
+            let has_delivered = at.has("delivered/consumer_seq") && at.is_left_ahead();
+            let has_refused = at.has("num_waiting")
+                && !at.is_left_ahead()
+                && exceeds_max_bytes(cx.left)
+                && !exceeds_max_bytes(cx.right);
+            (has_delivered || has_refused) && cx.config(at)["deliver_policy"] == "last_per_subject"
         },
     },
     Deliberate {
@@ -122,7 +125,8 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            let is_ignored = cx.is("ack") && cx.config(at)["ack_policy"] == "all";
+            let is_removed = cx.left["events"].to_string().contains("message was deleted");
+            let is_ignored = (cx.is("ack") || is_removed) && cx.config(at)["ack_policy"] == "all";
             let is_lost = cx.step.reloads()
                 && cx.steps().skip_while(|step| !step.purges()).any(|step| step.call() == "ack");
             let floor = format!("/{}/ack_floor/consumer_seq", at.before("/num_ack_pending"));
@@ -146,6 +150,161 @@ const TABLE: &[Deliberate] = &[
                 && at.right == Some(0.into())
                 && cx.holder_of(at, "/num_redelivered")["num_ack_pending"] == 0
                 && cx.holds_exhausted_message(at)
+        },
+    },
+    Deliberate {
+        sentence: "A `last_per_subject` consumer keeps an initial message that exceeds `max_bytes`",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("delivered/stream_seq")
+                && !at.has("follower")
+                && !at.is_left_ahead()
+                && cx.is_last_per_subject(at)
+                && cx.history.iter().any(exceeds_max_bytes)
+                && cx.holder_of(at, "/delivered/")["num_redelivered"] == 0
+        },
+    },
+    Deliberate {
+        sentence: "Removing a message that `last_per_subject` skips does not lower `num_pending`",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let count =
+                |observation: &Value| observation["state"]["A"]["state"]["messages"].as_u64();
+            let has_replaced =
+                cx.is("publish") && cx.history.last().and_then(count) == count(cx.left);
+            at.has("num_pending")
+                && cx.is_last_per_subject(at)
+                && has_replaced
+                && at.excess() == Some(1)
+                && cx.previous(at) == at.right.as_ref()
+        },
+    },
+    Deliberate {
+        sentence: "Messages that `last_per_subject` skips do not set `ack_floor.last_active`",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("ack_floor/last_active")
+                && at.left.is_none()
+                && cx.is_last_per_subject(at)
+                && cx.config(at)["ack_policy"] == "none"
+        },
+    },
+    Deliberate {
+        sentence: "The removal of a message past `max_deliver` sets `ack_floor.last_active`",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let subject = format!("ADVISORY.CONSUMER.MAX_DELIVERIES.{}", at.asset());
+            at.has("ack_floor/last_active")
+                && at.right.is_none()
+                && !cx.is("ack")
+                && cx.has_purged()
+                && cx.history.iter().any(|it| it["events"][&subject].is_array())
+        },
+    },
+    Deliberate {
+        sentence: "A pull request below its `overflow` thresholds does not move",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("delivered/stream_seq")
+                && !at.is_left_ahead()
+                && cx.config(at)["priority_policy"] == "overflow"
+                && cx.holder_of(at, "/delivered/")["num_waiting"].as_u64() > Some(0)
+                && cx.previous(at) == at.left.as_ref()
+        },
+    },
+    Deliberate {
+        sentence: "An update that ends the `overflow` policy serves waiting pull requests at once",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.creates_consumer()
+                && at.has("delivered/consumer_seq")
+                && at.is_left_ahead()
+                && cx.config(at)["priority_policy"] != "overflow"
+                && cx.has_changed(at, |old, _| old["priority_policy"] == "overflow")
+        },
+    },
+    Deliberate {
+        sentence: "A `direct` consumer confirms acknowledgements",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_direct = |it: &Value| it["reply"][0]["body"]["config"]["direct"] == true;
+            // The state shows all consumers but the direct ones.
+            let is_hidden = cx.history.last().is_some_and(|it| it["state"] == cx.left["state"]);
+            cx.is("ack")
+                && at.path == "reply"
+                && at.right.is_none()
+                && is_hidden
+                && cx.history.iter().any(is_direct)
+        },
+    },
+    Deliberate {
+        sentence: "A purge of a single message lowers a filtered consumer's `num_pending`",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let count =
+                |observation: &Value| observation["state"]["A"]["state"]["messages"].as_u64();
+            let is_single =
+                cx.history.last().and_then(count) == count(cx.left).map(|left| left + 1);
+            cx.is("STREAM.PURGE")
+                && is_single
+                && at.has("num_pending")
+                && at.excess() == Some(-1)
+                && cx.previous(at) == at.right.as_ref()
+                && !filters(cx.config(at)).is_null()
+        },
+    },
+    Deliberate {
+        sentence: "A removed message is reported as terminated once",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let [ours, theirs] =
+                [cx.left, cx.right].map(|side| side["events"][at.asset()].as_array());
+            let mut distinct = theirs.cloned().unwrap_or_default();
+            distinct.dedup();
+            !cx.is("ack") && at.has("MSG_TERMINATED") && ours == Some(&distinct)
+        },
+    },
+    Deliberate {
+        sentence: "A filter that equals the stream's only subject still applies",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let subject = at.right.as_ref().and_then(|it| it["subject"].as_str());
+            let is_delivery = at.right.as_ref().is_some_and(|it| it["reply_to"].is_object());
+            is_delivery
+                && at.left.is_none()
+                && filters(cx.config(at)) == "a.>"
+                && subject.is_some_and(|it| !it.starts_with("a."))
+        },
+    },
+    Deliberate {
+        sentence: "A delivery's pending count includes all of an atomic batch",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            (cx.step.sends("Nats-Batch-Commit") || cx.step.sends("Nats-Schedule"))
+                && at.path.ends_with("reply_to/pending")
+                && cx.has_exact_pending_count(at)
+        },
+    },
+    Deliberate {
+        sentence: "A NAK without a delay still applies after a restart",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.path.starts_with("state/")
+                && at.has("/delivered/")
+                && !at.has("follower")
+                && cx.redelivers_nak_after_reload(at.asset())
         },
     },
     Deliberate {
@@ -294,7 +453,7 @@ const TABLE: &[Deliberate] = &[
             cx.creates_consumer()
                 && at.has("reply/0/body/")
                 && !at.has("error")
-                && !at.is_position()
+                && (!at.is_position() || cx.replies_with_right_state(at))
                 && cx.steps().any(Step::reloads)
         },
     },
@@ -555,6 +714,11 @@ fn pulled<'a>(observation: &'a Value, list: &str) -> Option<Vec<&'a Value>> {
     let messages = observation.pointer(&format!("/{list}"))?.as_array()?;
     let deliveries: Vec<_> = messages.iter().filter(|it| it["reply_to"].is_object()).collect();
     (!deliveries.is_empty() && deliveries.len() + 1 == messages.len()).then_some(deliveries)
+}
+
+/// Returns whether the step's pull request ended at a message that was too large for it.
+fn exceeds_max_bytes(observation: &Value) -> bool {
+    observation["reply"].to_string().contains("Exceeds MaxBytes")
 }
 
 fn filters(config: &Value) -> &Value {

@@ -115,6 +115,16 @@ impl Mismatch {
         self.path.split_once(words).map_or(&self.path, |(start, _)| start)
     }
 
+    /// Returns the second part of the path: a stream, a consumer, or the subject of events.
+    fn asset(&self) -> &str {
+        self.path.split('/').nth(1).unwrap_or_default()
+    }
+
+    /// Returns by how much the left side's number is larger.
+    fn excess(&self) -> Option<i64> {
+        self.left.as_ref()?.as_i64()?.checked_sub(self.right.as_ref()?.as_i64()?)
+    }
+
     /// Returns whether the path names a consumer.
     fn is_about(&self, consumer: &str) -> bool {
         self.path.split('/').any(|part| part.rsplit_once('.').is_some_and(|(_, it)| it == consumer))
