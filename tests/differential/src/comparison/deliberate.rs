@@ -308,6 +308,31 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "With `ack_policy: all`, the ack floor can stay below a removed message",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            !cx.is("ack")
+                && at.has("ack_floor/stream_seq")
+                && !at.has("follower")
+                && !at.is_left_ahead()
+                && cx.config(at)["ack_policy"] == "all"
+                && cx.left["events"].to_string().contains("message was deleted")
+        },
+    },
+    Deliberate {
+        sentence: "`delivered.stream_seq` passes the initial messages of `last_per_subject`",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let first = cx.left["state"]["A"]["state"]["first_seq"].as_u64();
+            at.has("delivered/stream_seq")
+                && at.is_left_ahead()
+                && cx.is_last_per_subject(at)
+                && at.left.as_ref().and_then(Value::as_u64) < first
+        },
+    },
+    Deliberate {
         sentence: "An update that removes `sample_freq` ends the sampling",
         effect: Effect::Shows,
         modes: WITH_GO,
