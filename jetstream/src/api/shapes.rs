@@ -11,6 +11,13 @@ const fn object(name: &'static str, fields: &'static [(&'static str, Shape)]) ->
     Object { name, fields, embedded: None }
 }
 
+/// A request that also has an `offset`.
+const fn paged(name: &'static str, fields: &'static [(&'static str, Shape)]) -> Object {
+    Object { name, fields, embedded: Some(&PAGE) }
+}
+
+static PAGE: Object = object("ApiPagedRequest", &[("offset", INT)]);
+
 static PLACEMENT: Object =
     object("Placement", &[("cluster", Shape::Text), ("tags", TEXTS), ("preferred", Shape::Text)]);
 
@@ -198,14 +205,14 @@ pub static CREATE_CONSUMER_REQUEST: Object = object(
 
 /// A page of names or of streams.
 pub static STREAM_NAMES_REQUEST: Object =
-    object("JSApiStreamNamesRequest", &[("offset", INT), ("subject", Shape::Text)]);
+    paged("JSApiStreamNamesRequest", &[("subject", Shape::Text)]);
 /// A request for a page of stream infos.
 pub static STREAM_LIST_REQUEST: Object =
-    object("JSApiStreamListRequest", &[("offset", INT), ("subject", Shape::Text)]);
+    paged("JSApiStreamListRequest", &[("subject", Shape::Text)]);
 /// What of a stream's state is asked for.
-pub static STREAM_INFO_REQUEST: Object = object(
+pub static STREAM_INFO_REQUEST: Object = paged(
     "JSApiStreamInfoRequest",
-    &[("offset", INT), ("deleted_details", Shape::Bool), ("subjects_filter", Shape::Text)],
+    &[("deleted_details", Shape::Bool), ("subjects_filter", Shape::Text)],
 );
 /// What is purged.
 pub static STREAM_PURGE_REQUEST: Object = object(
@@ -232,7 +239,7 @@ pub static MSG_GET_REQUEST: Object = object(
 pub static MSG_DELETE_REQUEST: Object =
     object("JSApiMsgDeleteRequest", &[("seq", Shape::Unsigned), ("no_erase", Shape::Bool)]);
 /// A page of consumers or their names.
-pub static CONSUMERS_REQUEST: Object = object("JSApiConsumersRequest", &[("offset", INT)]);
+pub static CONSUMERS_REQUEST: Object = paged("JSApiConsumersRequest", &[]);
 /// A request to pause or resume a consumer.
 pub static CONSUMER_PAUSE_REQUEST: Object =
     object("JSApiConsumerPauseRequest", &[("pause_until", Shape::Time)]);

@@ -173,3 +173,17 @@ fn pages_stay_within_what_there_is() {
         assert_eq!(part, shown);
     }
 }
+
+#[test]
+fn a_wrong_offset_is_named_as_part_of_a_paged_request() {
+    use super::shapes::{
+        CONSUMERS_REQUEST, STREAM_INFO_REQUEST, STREAM_LIST_REQUEST, STREAM_NAMES_REQUEST,
+    };
+    for shape in
+        [&CONSUMERS_REQUEST, &STREAM_INFO_REQUEST, &STREAM_LIST_REQUEST, &STREAM_NAMES_REQUEST]
+    {
+        let decoded: Result<serde_json::Value, _> = decode(br#"{"offset":"1"}"#, shape, true);
+        let error = decoded.expect_err("a wrong type");
+        assert!(error.ends_with("Request.ApiPagedRequest.offset of type int"), "{error}");
+    }
+}

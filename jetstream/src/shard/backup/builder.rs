@@ -254,7 +254,7 @@ impl StreamBuilder {
     ) -> Result<(), ApiError> {
         let ConsumerBackup { name, created, mut config, state } = backup;
         let checked = self.check_consumer(plan, &name, &mut config);
-        checked.map_err(|error| not_added(&name, error.description))?;
+        checked.map_err(|error| not_added(&name, error))?;
         self.memory_bytes += encoded_size(&config) as u64 + state.entries() as u64 * ENTRY_BYTES;
 
         let created = created.unwrap_or_else(|| now.to_date_time());

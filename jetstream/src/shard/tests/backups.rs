@@ -306,7 +306,7 @@ fn a_refused_backup_leaves_nothing() {
                 ("consumers/c", 0, "", fine),
                 ("consumers/d", 0, "", fine),
             ],
-            "failed to add consumer \"d\": maximum consumers limit reached",
+            "failed to add consumer \"d\": maximum consumers limit reached (10026)",
         ),
         (&[("state.json", 0, "", &one), ("S", 0, "", "x")], "expected message sequence"),
         (
