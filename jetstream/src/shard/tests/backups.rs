@@ -81,6 +81,18 @@ fn what_changes_meanwhile_is_in_the_backup_as_it_was() {
 }
 
 #[test]
+fn a_backup_without_consumers_restores_the_messages_whatever_the_retention() {
+    let one = state(1, 1, 1, "");
+    let archive = backup(&[("state.json", 0, "", &one), ("S", 1, "", "x")], true);
+    for retention in ["limits", "interest", "workqueue"] {
+        let mut bench = Bench::new();
+        let request = format!(r#"{{"config":{{"name":"S","retention":"{retention}"}}}}"#);
+        assert_eq!(code(&bench.restore("S", &request, &archive)), 0);
+        assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 1, "{retention}");
+    }
+}
+
+#[test]
 fn several_backups_of_a_stream_can_be_taken_at_once() {
     let mut bench = Bench::new();
     bench.create("S", "");
