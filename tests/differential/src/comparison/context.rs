@@ -54,6 +54,53 @@ impl Context<'_> {
         self.configs(|name| at.is_about(name)).pop().unwrap_or(&Value::Null)
     }
 
+    /// Returns the configuration of a stream, or null.
+    pub(super) fn stream_config(&self, stream: &str) -> &Value {
+        self.configs(|name| name == stream).pop().unwrap_or(&Value::Null)
+    }
+
+    /// Returns whether an update ever changed this setting of a stream.
+    pub(super) fn has_updated(&self, stream: &str, setting: &str) -> bool {
+        let configs = self.configs(|name| name == stream);
+        configs.windows(2).any(|pair| pair[0][setting] != pair[1][setting])
+    }
+
+    /// Returns a number of a stream's state: before the step, on the left and on the right.
+    pub(super) fn stream_numbers(&self, stream: &str, field: &str) -> [Option<u64>; 3] {
+        let sides = [self.history.last(), Some(self.left), Some(self.right)];
+        sides.map(|side| side?["state"][stream]["state"][field].as_u64())
+    }
+
+    /// Returns whether the step left the messages of a stream on the left side as they were.
+    pub(super) fn has_kept(&self, stream: &str) -> bool {
+        let numbers =
+            ["messages", "first_seq", "last_seq"].map(|it| self.stream_numbers(stream, it));
+        numbers.iter().all(|[before, left, _]| before == left)
+    }
+
+    /// Returns whether a mismatch is that the left side has fewer messages in `A`, while every
+    /// consumer has as much left to do as on the right.
+    pub(super) fn lacks_only_unneeded(&self, at: &Mismatch) -> bool {
+        let counts = ["num_pending", "num_ack_pending", "num_redelivered"];
+        let mut states = self.right["state"].as_object().into_iter().flatten();
+        at.path == "state/A/state/messages"
+            && !at.is_left_ahead()
+            && states.all(|(name, right)| {
+                counts.iter().all(|it| self.left["state"][name][it] == right[it])
+            })
+    }
+
+    /// Returns whether a consumer of `A` with `ack_policy: none` has delivered in this step.
+    pub(super) fn has_delivered_without_acks(&self) -> bool {
+        let configs = self.configs(|_| true).into_iter().filter(|it| it["ack_policy"] == "none");
+        configs.filter_map(|it| it["name"].as_str()).any(|name| {
+            let path = format!("/state/A.{name}/delivered/consumer_seq");
+            let [before, now] =
+                [self.history.last(), Some(self.left)].map(|side| side?.pointer(&path)?.as_u64());
+            now > before.or(Some(0))
+        })
+    }
+
     /// Returns whether the step left its stream's configuration as it was.
     pub(super) fn is_idle_update(&self) -> bool {
         let Action::Stream { on, .. } = &self.step.action else { return false };

@@ -276,6 +276,121 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "the Go server leaves out what is older than the stream's last message",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let [before, ours, _] = cx.stream_numbers("M", "last_seq");
+            let origins = ["A", "B"].map(|it| cx.stream_numbers(it, "messages")[1].unwrap_or(0));
+            cx.is("STREAM.UPDATE")
+                && cx.step.sends("sources")
+                && !cx.is_idle_update()
+                && cx.has_updated("M", "sources")
+                && at.path == "state/M/state/last_seq"
+                && at.is_left_ahead()
+                && before > Some(0)
+                && ours <= before.map(|it| it + origins[0] + origins[1])
+        },
+    },
+    Deliberate {
+        sentence: "`first_seq` applies only to a new stream",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            (cx.is("restart") || cx.is("backup"))
+                && at.path == "state/A/state/first_seq"
+                && at.right.as_ref() == cx.stream_config("A").get("first_seq")
+                && cx.has_updated("A", "first_seq")
+                && cx.has_kept("A")
+        },
+    },
+    Deliberate {
+        sentence: "A failed restore leaves nothing behind",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let [ours, theirs] =
+                [cx.left, cx.right].map(|side| &side["reply"][0]["body"]["restored"]["error"]);
+            at.path == "state/A" && at.left.is_none() && ours.is_object() && ours == theirs
+        },
+    },
+    Deliberate {
+        sentence: "A change to `interest` retention removes every message that no consumer needs",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("STREAM.UPDATE")
+                && cx.step.sends("retention")
+                && cx.stream_config("A")["retention"] == "interest"
+                && cx.has_updated("A", "retention")
+                && cx.lacks_only_unneeded(at)
+        },
+    },
+    Deliberate {
+        sentence: "a delivery with `ack_policy: none` removes its message",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.lacks_only_unneeded(at)
+                && cx.stream_config("A")["retention"] == "interest"
+                && cx.has_updated("A", "retention")
+                && cx.has_delivered_without_acks()
+        },
+    },
+    Deliberate {
+        sentence: "Messages of a work queue that a consumer's reset has skipped",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let resets = cx.history.iter().map(|it| it["reply"][0]["body"]["reset_seq"].as_u64());
+            let [Some(first), ..] = cx.stream_numbers("A", "first_seq") else { return false };
+            let skipped = resets.flatten().max().map_or(0, |it| it.saturating_sub(first));
+            let [before, ours, _] = cx.stream_numbers("A", "messages");
+            cx.step.reloads()
+                && cx.stream_config("A")["retention"] == "workqueue"
+                && cx.lacks_only_unneeded(at)
+                && ours < before
+                && ours >= before.map(|it| it.saturating_sub(skipped))
+        },
+    },
+    Deliberate {
+        sentence: "A source's `seq` includes messages that an interest stream drops",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("/sources/")
+                && at.path.ends_with("/seq")
+                && at.is_left_ahead()
+                && cx.stream_config("M")["retention"] == "interest"
+                && cx.left["state"]["M"]["state"]["consumer_count"] == 0
+        },
+    },
+    Deliberate {
+        sentence: "A stream that a lower `max_age` empties starts after its last sequence",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let [.., last] = cx.stream_numbers("A", "last_seq");
+            cx.step.sends("max_age")
+                && at.path == "state/A/state/first_seq"
+                && at.left == last.map(|it| Value::from(it + 1))
+                && matches!(cx.stream_numbers("A", "messages"), [_, Some(0), Some(0)])
+        },
+    },
+    Deliberate {
+        sentence: "The commit header that `eob` adds counts towards `max_bytes`",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let commit = cx.step.fields().and_then(|it| it.get("Nats-Batch-Commit")?.as_str());
+            let errors = [cx.left, cx.right].map(|side| &side["reply"][0]["body"]["error"]);
+            commit == Some("eob")
+                && at.path == "state/A/state/last_seq"
+                && errors.iter().all(|it| it["description"] == "maximum bytes exceeded")
+                && cx.has_kept("A")
+        },
+    },
+    Deliberate {
         sentence: "An acknowledgement of a delivery from before a reset removes no message",
         effect: Effect::Diverges,
         modes: WITH_GO,
