@@ -327,6 +327,20 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "The reply to a change to `interest` retention may still count messages",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let [ours, theirs] = [cx.left, cx.right]
+                .map(|side| side["reply"][0]["body"]["state"]["messages"].as_u64());
+            cx.is("STREAM.UPDATE")
+                && cx.step.sends("retention")
+                && cx.left["reply"][0]["body"]["config"]["retention"] == "interest"
+                && (at.has("reply/0/body/state/") || at.has("/response/state/"))
+                && ours > theirs
+        },
+    },
+    Deliberate {
         sentence: "a delivery with `ack_policy: none` removes its message",
         effect: Effect::Diverges,
         modes: WITH_GO,
