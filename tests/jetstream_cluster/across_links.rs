@@ -448,3 +448,28 @@ fn a_replicated_mirror_in_a_leaf_cluster_starts_at_a_huge_sequence() {
     client.create_stream(json!({ "name": "M", "num_replicas": 2, "mirror": origin }));
     assert_eq!(client.wait_for_messages("M", 1)["state"]["first_seq"], 1_000_000_000);
 }
+
+/// Between two leaders the leafnode knew of no interest in acknowledgements, and dropped them.
+#[test]
+fn acknowledgements_from_a_leafnode_survive_step_downs() {
+    let (hub, port) = hub("domain: hub");
+    let leaf = single_leaf("L", Some("domain: edge"), ACCOUNTS, remotes(&port, &[("a", "A")], ""));
+    let (mut owner, mut worker) = (hub.client(0), leaf.client(0));
+    owner.create_stream(json!({ "name": "S", "num_replicas": 2 }));
+    owner.fill_stream("S", 40);
+    worker.subscribe("work");
+    let config = json!({
+        "durable_name": "c", "ack_policy": "explicit", "deliver_subject": "work",
+        "max_ack_pending": 1,
+    });
+    owner.create_consumer("S", config);
+
+    for n in 1..=40 {
+        let message = worker.next_message();
+        assert!(message.reply.contains(&format!(".S.c.1.{n}.")), "{message:?}");
+        if n % 5 == 0 {
+            owner.api_ok("CONSUMER.LEADER.STEPDOWN.S.c", Value::Null);
+        }
+        worker.send(&message.reply, "", &[], b"+ACK");
+    }
+}

@@ -6,6 +6,7 @@
 //! ```
 //! Both forms are accepted, whichever is configured.
 
+use crate::config::ConsumerConfig;
 use crate::stream::sourcing::names::short_hash;
 use bytes::BytesMut;
 
@@ -129,6 +130,15 @@ pub fn acked_consumer_v2(subject: &[u8]) -> Option<&str> {
 /// The subject on which a consumer gets pull requests.
 pub fn next_subscription(stream: &str, consumer: &str) -> String {
     format!("{NEXT_PREFIX}{stream}.{consumer}")
+}
+
+/// A subscription that shows other servers that a consumer has a leader.
+pub fn leader_subscription(stream: &str, consumer: &str, config: &ConsumerConfig) -> String {
+    if config.answers_pulls() {
+        next_subscription(stream, consumer)
+    } else {
+        ack_subscription(stream, consumer)
+    }
 }
 
 /// The [`address`] of a consumer's acknowledgements.

@@ -173,6 +173,10 @@ pub trait Host {
     /// subscribes to them. A driver without clients ignores it.
     fn set_fallback(&mut self, _account: &str, _address: &str, _is_wanted: bool) {}
 
+    /// Sets whether leafnodes are told of interest in a subject even while nobody subscribes to it,
+    /// so that their messages reach a [fallback](Host::set_fallback), which must be set first.
+    fn announce_to_leafnodes(&mut self, _account: &str, _subject: &str, _is_wanted: bool) {}
+
     /// Tells the other servers that a target's subscriptions have ended. Here they go on until they
     /// are unsubscribed, for the messages in transit. A driver without links ignores it.
     fn retract(&mut self, _target: Target) {}

@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 /// An internal subscription for each [address](jetstream::consumer::subjects::address) of the
-/// consumers that a cluster has assigned in an account. They are in no sublist, and other servers
-/// do not know of them.
+/// consumers that a cluster has assigned in an account. They are in no sublist, and routes and
+/// gateways do not know of them.
 #[derive(Default)]
 pub struct Fallbacks(RwLock<HashMap<Box<[u8]>, Arc<Subscription>>>);
 

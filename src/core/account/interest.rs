@@ -237,6 +237,15 @@ impl Account {
         self.interest.changed([subscription], true);
     }
 
+    /// Begins or ends, for the other servers only, a subscription that is in no sublist.
+    pub fn set_announced(&self, subscription: &Arc<Subscription>, is_announced: bool) {
+        // Also before the first follower, whose scan would not find it.
+        let mut state = self.interest.state.lock();
+        if state.count(subscription, !is_announced) {
+            state.wake_idle();
+        }
+    }
+
     /// Removes a subscription. It may have been removed already.
     pub fn unsubscribe(&self, subscription: &Arc<Subscription>) {
         let _ = self.sublist.remove(subscription);
@@ -445,5 +454,17 @@ mod tests {
         }) {}
         // The account's own one, for replies, is the one more.
         assert_eq!(counted, kept.len() + 1);
+    }
+
+    #[test]
+    fn an_announcement_reaches_a_later_follower_and_gets_no_messages() {
+        let account = account();
+        let announced = subscription(&account, "a");
+        account.set_announced(&announced, true);
+        let follower = account.follow(Arc::new(|| {}));
+        assert_eq!(read(&account, &follower), [("a".to_owned(), 1)]);
+        assert!(!account.has_interest(b"a"));
+        account.set_announced(&announced, false);
+        assert_eq!(read(&account, &follower), [("a".to_owned(), 0)]);
     }
 }

@@ -205,6 +205,13 @@ impl Client {
         Arc::new(Subscription::new(b"$JS.>", None, tag.to_string().as_bytes(), to))
     }
 
+    /// Makes a subscription for [`Account::set_announced`], of which only leafnodes are told.
+    pub fn leafnode_interest(self: &Arc<Client>, subject: &[u8]) -> Arc<Subscription> {
+        let options = SubscribeOptions { is_everywhere: true, ..SubscribeOptions::default() };
+        let to = Destination::Internal(Endpoint { client: self.clone(), tag: 0, options });
+        Arc::new(Subscription::new(subject, None, b"0", to))
+    }
+
     /// Subscribes with the given options.
     ///
     /// # Errors

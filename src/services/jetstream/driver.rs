@@ -74,11 +74,15 @@ pub(super) struct Subscriptions {
 struct Fallback {
     account: Arc<Account>,
     subscription: Arc<Subscription>,
+    client: Arc<Client>,
+    /// See [`Host::announce_to_leafnodes`]; by subject.
+    announced: Map<Box<str>, Arc<Subscription>>,
 }
 
 impl Drop for Fallback {
     fn drop(&mut self) {
         self.account.fallbacks.remove(&self.subscription);
+        self.announced.values().for_each(|it| self.account.set_announced(it, false));
     }
 }
 
@@ -381,11 +385,29 @@ impl Host for Driver<'_> {
         let tag = subscriptions.tag(Target::Fallback);
         let client = subscriptions.client(self.publisher.server(), account, ClientId::API);
         let Some(client) = client.cloned() else { return };
-        let create =
-            || Fallback { account: client.account().clone(), subscription: client.fallback(tag) };
+        let create = || Fallback {
+            account: client.account().clone(),
+            subscription: client.fallback(tag),
+            client: client.clone(),
+            announced: Map::default(),
+        };
         let fallback = subscriptions.fallbacks.entry(account.to_owned()).or_insert_with(create);
         let subscription = is_wanted.then(|| fallback.subscription.clone());
         fallback.account.fallbacks.set(address.as_bytes(), subscription);
+    }
+
+    fn announce_to_leafnodes(&mut self, account: &str, subject: &str, is_wanted: bool) {
+        let Some(fallback) = self.subscriptions.fallbacks.get_mut(account) else { return };
+        match (fallback.announced.entry(subject.into()), is_wanted) {
+            (Entry::Vacant(entry), true) => {
+                let interest = fallback.client.leafnode_interest(subject.as_bytes());
+                fallback.account.set_announced(entry.insert(interest), true);
+            }
+            (Entry::Occupied(entry), false) => {
+                fallback.account.set_announced(&entry.remove(), false)
+            }
+            (Entry::Vacant(_), false) | (Entry::Occupied(_), true) => {}
+        }
     }
 
     fn subscribe(

@@ -12,10 +12,12 @@ use crate::meta::Change;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
-use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::replica::pull_requests::WAKE_SUBJECT;
-use jetstream::consumer::subjects::{ack_address, addressed_consumer, next_subscription};
+use crate::shard::{ClusterContext, Settings};
+use jetstream::consumer::subjects::{
+    ack_address, ack_subscription, addressed_consumer, leader_subscription, next_subscription,
+};
 use jetstream::consumer::{Failure, Unserved};
 use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -58,7 +60,7 @@ impl Fallbacks {
             return;
         };
         if cx.engine.accounts().is_enabled(consumer.account()) {
-            set_fallbacks(consumer, matches!(change, Change::Consumer(..)), cx.out);
+            set_fallbacks(consumer, matches!(change, Change::Consumer(..)), cx.settings, cx.out);
         } else {
             self.unloaded.insert(consumer.account().to_owned());
         }
@@ -72,19 +74,32 @@ impl Fallbacks {
                 return streams.next().is_some();
             }
             for consumer in streams.flat_map(|stream| stream.consumers.values()) {
-                set_fallbacks(consumer, true, cx.out);
+                set_fallbacks(consumer, true, cx.settings, cx.out);
             }
             false
         });
     }
 }
 
-fn set_fallbacks(assignment: &ConsumerAssignment, exists: bool, out: &mut dyn Host) {
+fn set_fallbacks(
+    assignment: &ConsumerAssignment,
+    exists: bool,
+    settings: &Settings,
+    out: &mut dyn Host,
+) {
     let (account, stream, name) = (assignment.account(), &assignment.stream, &assignment.name);
     let config = &assignment.consumer.config;
-    let is_wanted = exists && config.answers_pulls();
-    out.set_fallback(account, &next_subscription(stream, name), is_wanted && !config.is_push());
-    out.set_fallback(account, &ack_address(stream, name), is_wanted && config.takes_acks());
+    let takes_acks = exists && config.takes_acks();
+    out.set_fallback(account, &next_subscription(stream, name), exists && !config.is_push());
+    out.set_fallback(account, &ack_address(stream, name), takes_acks);
+
+    // A leafnode sends pull requests for the API's subscription, but would drop acknowledgements
+    // between two leaders. One that hosts the consumer itself must not send them all to its hub.
+    let group = &assignment.group;
+    let is_announced = takes_acks
+        && group.is_replicated()
+        && (group.cluster == settings.cluster || out.nearest_clusters().contains(&group.cluster));
+    out.announce_to_leafnodes(account, &ack_subscription(stream, name), is_announced);
 }
 
 impl HeldRequests {
@@ -190,7 +205,9 @@ impl Held {
 /// Checks that a request for the consumer would reach its leader.
 fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure> {
     let name = consumer.consumer.as_deref().ok_or(Failure::Deleted)?;
-    let subject = next_subscription(&consumer.stream, name);
+    let assigned = cx.meta.assignments().consumer(&consumer.account, &consumer.stream, name);
+    let config = &assigned.ok_or(Failure::Deleted)?.consumer.config;
+    let subject = leader_subscription(&consumer.stream, name, config);
     if cx.out.has_literal_interest(&consumer.account, subject.as_bytes()) {
         return Ok(());
     }
@@ -267,5 +284,25 @@ mod tests {
             statuses.iter().filter(|status| *status == "503").count()
         });
         assert!(refused[0] == refused[1] && (1..2_000).contains(&refused[0]), "{refused:?}");
+    }
+
+    /// The consumers of MQTT sessions, which take no pulls, lost them.
+    #[test]
+    fn an_acknowledgement_waits_through_an_election() {
+        for subject in ["deliver", "$MQTT.sub.x"] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            let inbox = cluster.subscribe(0, subject);
+            cluster.add_consumer(json!({ "deliver_subject": subject, "ack_wait": 600 * SECOND }));
+            cluster.fill(0..1);
+            let message = cluster.take(inbox).pop().expect("a message");
+
+            cluster.mute(&["$NRG.V.C-"]);
+            cluster.step_down("S.c");
+            cluster.publish(0, &text(&message.reply), "", "", "");
+            cluster.seconds(1);
+            cluster.mute(&[]);
+            cluster.seconds(10);
+            assert_eq!(cluster.progress("S.c"), [1, 1, 0], "{subject}");
+        }
     }
 }

@@ -33,7 +33,7 @@ use crate::api::level;
 use crate::api::responses::StreamInfo;
 use crate::config::{RetentionPolicy, StorageType};
 use crate::consumer::store::files::ConsumerDirectory;
-use crate::consumer::subjects::{acked_consumer_v2, next_subscription};
+use crate::consumer::subjects::{acked_consumer_v2, leader_subscription};
 use crate::consumer::{ConsumerInfo, Unserved};
 use crate::stream::sourcing::StreamSourceInfo;
 use crate::stream::{DirectGet, Inbound, LARGE, Origin, Stream, SubscriptionId};
@@ -191,9 +191,9 @@ impl StreamEntry {
                 {
                     // Followers get these too, if they have led any consumer of the stream.
                     let is_led_elsewhere = !entry.serves_clients() && {
-                        let pulls = next_subscription(&self.name, entry.name());
-                        !entry.consumer.config().answers_pulls()
-                            || cx.out.has_literal_interest(&self.account, pulls.as_bytes())
+                        let config = entry.consumer.config();
+                        let of_leader = leader_subscription(&self.name, entry.name(), config);
+                        cx.out.has_literal_interest(&self.account, of_leader.as_bytes())
                     };
                     if !is_led_elsewhere {
                         self.receive(Target::Ack(entry.id), message, cx);
