@@ -501,6 +501,7 @@ impl ClusterState {
             subjects.extend(["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, lists].map(str::to_owned));
             subjects.extend([
                 cx.groups.heartbeat_subject(),
+                assets::parked_pulls::subject(cx.own),
                 replica::pull_requests::WAKE_SUBJECT.to_owned(),
                 replica::pull_requests::subject(cx.own),
                 replica::streams::repair::subject(cx.own),
@@ -728,6 +729,7 @@ impl ClusterState {
             self.router.deadline(),
             (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
             self.held_requests.deadline(),
+            self.held_requests.parked.deadline(),
             self.watchers.deadline(),
         ];
         let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);
@@ -746,6 +748,8 @@ impl ClusterState {
             publish_credit::received(&message.payload, cx);
         } else if subject.starts_with(groups::partners::PREFIX) {
             cx.groups.heartbeat_received(&message.payload, cx.time);
+        } else if subject.starts_with(assets::parked_pulls::PREFIX) {
+            self.held_requests.parked.received(&message.payload, cx);
         } else if subject == FULL_SUBJECT {
             self.assets.replicas_mut().record_full_server(&message.payload, cx);
         } else if !self.assets.replicas_mut().on_message(subject, message, cx) {

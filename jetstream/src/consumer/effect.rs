@@ -51,7 +51,7 @@ pub enum ConsumerEffect {
     },
     /// Propose this operation to the RAFT group. Later effects wait until it is committed.
     Propose(ConsumerOp),
-    /// Keep this pull request until the consumer has another leader.
+    /// Keep this pull request until the consumer has a leader and its client can be reached.
     PassOn(Box<Unserved>),
     /// The inactive threshold has passed: delete the consumer.
     Delete,

@@ -2,6 +2,7 @@
 
 use super::advisory::Event;
 use super::delivery::Stall;
+use super::pull::without_interest;
 use super::wait_queue::Served;
 use super::{Consumer, Mode, Turn};
 use crate::config::PriorityPolicy;
@@ -39,7 +40,7 @@ enum Verdict {
     Wait,
     /// It waits for another message.
     Rotate,
-    /// It ends, with this status and its remaining counts.
+    /// It ends, with this status and its remaining counts; without one for lack of interest.
     End(Option<&'static str>),
 }
 
@@ -71,8 +72,9 @@ impl Consumer {
                 Verdict::End(status) => {
                     let Mode::Pull(pull) = &mut self.mode else { return Err(Stall::Idle) };
                     let request = pull.waiting.remove_front().ok_or(Stall::Idle)?;
-                    if let Some(status) = status {
-                        self.end_request(&request, status);
+                    match status {
+                        Some(status) => self.end_request(&request, status),
+                        None => self.effects.extend(without_interest(&request)),
                     }
                 }
             }

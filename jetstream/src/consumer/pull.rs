@@ -219,7 +219,13 @@ impl Consumer {
             effects.push_back(status(request.reply.clone(), header));
         };
 
+        let mut dropped = Vec::new();
         pull.waiting.retain(|request| {
+            let has_interest = interest.has_interest(&request.reply);
+            if !has_interest {
+                // Also if it ends below, because that status is lost.
+                dropped.extend(without_interest(request));
+            }
             if request.has_expired(now) {
                 send(request, ended(request, "408 Request Timeout"));
                 return false;
@@ -228,7 +234,7 @@ impl Consumer {
                 send(request, "NATS/1.0 404 No Messages\r\n\r\n".to_owned());
                 return false;
             }
-            if !interest.has_interest(&request.reply) {
+            if !has_interest {
                 return false;
             }
             if let Some(due) = request.next_heartbeat
@@ -239,14 +245,21 @@ impl Consumer {
             }
             true
         });
+        self.effects.extend(dropped);
         pull.waiting.wanted()
     }
 
-    /// Silently drops the requests with this reply subject, which reaches nobody.
-    pub(super) fn drop_requests(&mut self, reply: &[u8]) {
-        if let Mode::Pull(pull) = &mut self.mode {
-            pull.waiting.retain(|request| request.reply != reply);
-        }
+    /// Drops the requests with this reply subject, which reaches nobody.
+    pub(super) fn drop_requests(&mut self, reply: &[u8], interest: &dyn ReplyInterest) {
+        let Mode::Pull(pull) = &mut self.mode else { return };
+        pull.waiting.retain(|request| {
+            let stays = request.reply != reply;
+            // A subscriber that may not get the message would ask for it without end.
+            if !stays && !interest.has_interest(reply) {
+                self.effects.extend(without_interest(request));
+            }
+            stays
+        });
     }
 
     /// Tells the client how a request ended, and what was left of it.
@@ -325,6 +338,13 @@ impl Consumer {
             self.effects.push_back(status(request.reply, header));
         }
     }
+}
+
+/// What follows when a request is dropped for lack of interest. Only a link may be down, and a
+/// client that has asked for heartbeats counts on its request until it misses them.
+pub(super) fn without_interest(request: &WaitingRequest) -> Option<ConsumerEffect> {
+    let interrupted = || Box::new(Unserved::interrupted_pull(request.open_pull()));
+    (!request.heartbeat.is_zero()).then(interrupted).map(ConsumerEffect::PassOn)
 }
 
 fn status(subject: Bytes, header: String) -> ConsumerEffect {

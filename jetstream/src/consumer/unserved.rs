@@ -118,7 +118,7 @@ impl Unserved {
     }
 
     /// A former leader's pull request, whose client must ask again.
-    pub(crate) fn interrupted_pull(OpenPull { reply, wanted }: OpenPull) -> Unserved {
+    pub fn interrupted_pull(OpenPull { reply, wanted }: OpenPull) -> Unserved {
         Unserved {
             subject: Bytes::new(),
             reply,
@@ -189,6 +189,16 @@ impl Unserved {
             },
         };
         send_status(&header);
+    }
+
+    /// Whether a leader had accepted the request, so that it never ends with "no responders".
+    pub fn was_accepted(&self) -> bool {
+        self.was_accepted
+    }
+
+    /// The reply subject and the counts, if this is a pull request with heartbeats.
+    pub fn counted_pull(&self) -> Option<(&[u8], Wanted)> {
+        self.wanted().filter(|_| !self.reply.is_empty()).map(|wanted| (&self.reply[..], wanted))
     }
 
     /// See [`OpenPull::wanted`].

@@ -54,6 +54,14 @@ impl WaitingRequest {
         self.priority.as_ref().map_or(i64::MAX, |request| request.priority)
     }
 
+    pub(super) fn open_pull(&self) -> OpenPull {
+        let wanted = Wanted { messages: self.remaining, bytes: self.bytes };
+        OpenPull {
+            reply: self.reply.clone(),
+            wanted: (!self.heartbeat.is_zero()).then_some(wanted),
+        }
+    }
+
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
         self.expires.is_some_and(|expires| expires <= now)
     }
@@ -123,13 +131,7 @@ impl WaitingQueue {
     }
 
     pub(super) fn open_pulls(&self) -> impl Iterator<Item = OpenPull> {
-        self.requests.iter().map(|request| {
-            let wanted = Wanted { messages: request.remaining, bytes: request.bytes };
-            OpenPull {
-                reply: request.reply.clone(),
-                wanted: (!request.heartbeat.is_zero()).then_some(wanted),
-            }
-        })
+        self.requests.iter().map(WaitingRequest::open_pull)
     }
 
     pub(super) fn is_full(&self) -> bool {

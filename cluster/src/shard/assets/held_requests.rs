@@ -5,9 +5,10 @@
 //! when a leader has subscribed. A leader that hands over does the same with the pull requests that
 //! wait there. The next leader sees ordinary requests, so it may be a Go server.
 //!
-//! Invariant: a request is forwarded or ended, once. Those of a consumer are forwarded in order,
-//! and those of an account take at most [`MAX_BYTES`].
+//! Invariant: a request is forwarded, ended or parked, once. Those of a consumer are forwarded in
+//! order, and those of an account take at most [`MAX_BYTES`].
 
+use super::parked_pulls::ParkedPulls;
 use crate::meta::Change;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::Asset;
@@ -44,6 +45,7 @@ pub(crate) struct HeldRequests {
     turns: VecDeque<Asset>,
     bytes_by_account: BTreeMap<String, usize>,
     due: Time,
+    pub parked: ParkedPulls,
 }
 
 /// Has a shard get the requests that find no leader, for as long as their consumer is assigned.
@@ -138,7 +140,7 @@ impl HeldRequests {
             cx.out.warn_rate_limited(&format!(
                 "JetStream drops requests of account '{account}': too many wait for consumer leaders"
             ));
-            return held.end(account, Err(Failure::Unavailable), cx);
+            return held.end(&consumer, Err(Failure::Unavailable), &mut self.parked, cx);
         }
 
         self.bytes_by_account.insert(account.clone(), bytes);
@@ -150,6 +152,7 @@ impl HeldRequests {
 
     /// Forwards the requests whose consumers have leaders, and ends those that wait in vain.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        self.parked.tick(cx);
         if self.deadline().is_none_or(|due| cx.time < due) {
             return;
         }
@@ -164,6 +167,7 @@ impl HeldRequests {
         for _ in 0..self.turns.len() {
             self.check_next(Time::MAX, cx);
         }
+        self.parked.stop(cx);
     }
 
     /// Checks the consumer whose turn it is. Only requests that may wait beyond `limit` stay.
@@ -176,7 +180,7 @@ impl HeldRequests {
         let may_wait = leader == Err(Failure::NoLeader);
         for held in requests.extract_if(.., |held| !may_wait || held.until <= limit) {
             *bytes -= held.request.size();
-            held.end(&consumer.account, leader, cx);
+            held.end(&consumer, leader, &mut self.parked, cx);
         }
 
         if *bytes == 0 {
@@ -191,7 +195,24 @@ impl HeldRequests {
 }
 
 impl Held {
-    fn end(self, account: &str, leader: Result<(), Failure>, cx: &mut ClusterContext<'_>) {
+    fn end(
+        self,
+        consumer: &Asset,
+        leader: Result<(), Failure>,
+        parked: &mut ParkedPulls,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let account = &consumer.account;
+        if let Some((reply, wanted)) = self.request.counted_pull() {
+            if !cx.out.has_interest(account, reply) {
+                return parked.park(consumer.clone(), reply, wanted, cx.time);
+            }
+            // "No responders" does not make its client pull again.
+            if leader == Err(Failure::Unavailable) && !self.request.was_accepted() {
+                parked.park(consumer.clone(), reply, wanted, cx.time);
+            }
+        }
+
         let waited = cx.time.saturating_sub(self.since);
         // Not from the stream's client, which does not get its own messages: this server may lead.
         let from = ClientId::API;
@@ -203,7 +224,7 @@ impl Held {
 }
 
 /// Checks that a request for the consumer would reach its leader.
-fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure> {
+pub(super) fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure> {
     let name = consumer.consumer.as_deref().ok_or(Failure::Deleted)?;
     let assigned = cx.meta.assignments().consumer(&consumer.account, &consumer.stream, name);
     let config = &assigned.ok_or(Failure::Deleted)?.consumer.config;

@@ -29,8 +29,15 @@ use sublist::subject::match_literal;
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
 /// The subjects that a Go server does not subscribe to.
-const OWN_PROTOCOLS: [&str; 6] =
-    ["$JSC.KNOWS.", "$JSC.PASSED.", "$JSC.PULLS.", "$JSC.REPAIR.", "$JSC.STORED.", "$JSC.WAKE"];
+const OWN_PROTOCOLS: [&str; 7] = [
+    "$JSC.KNOWS.",
+    "$JSC.PARKED.",
+    "$JSC.PASSED.",
+    "$JSC.PULLS.",
+    "$JSC.REPAIR.",
+    "$JSC.STORED.",
+    "$JSC.WAKE",
+];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum To {
