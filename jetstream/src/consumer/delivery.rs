@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// How often a consumer checks a receiver that is backed up.
 const RECEIVER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-const PIN_ID: &str = "Nats-Pin-Id";
+pub(super) const PIN_ID: &str = "Nats-Pin-Id";
 /// Room for the reply subjects of the messages of one call: so many share one allocation.
 const REPLY_BUFFER_LEN: usize = 2048;
 

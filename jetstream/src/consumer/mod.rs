@@ -251,6 +251,8 @@ struct Pull {
     /// When waiting requests were last checked for expiry.
     last_checked: Timestamp,
     pin: Option<Box<priority::Pin>>,
+    /// A former leader may have pinned a client, and this one has not decided anything else.
+    inherits_pin: bool,
 }
 
 impl Consumer {
@@ -273,6 +275,7 @@ impl Consumer {
                 last_used: turn.now,
                 last_checked: turn.now,
                 pin: None,
+                inherits_pin: new.recovering && new.stream_is_replicated,
             })
         };
 

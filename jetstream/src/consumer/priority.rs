@@ -1,11 +1,13 @@
 //! Choosing the pull request that gets a message, with priority groups.
 
 use super::advisory::Event;
-use super::delivery::Stall;
+use super::delivery::{PIN_ID, Stall};
 use super::pull::without_interest;
+use super::pull_request::PriorityRequest;
 use super::wait_queue::Served;
 use super::{Consumer, Mode, Turn};
 use crate::config::PriorityPolicy;
+use crate::headers;
 use crate::util::time::Timestamp;
 use std::time::Duration;
 
@@ -161,6 +163,7 @@ impl Consumer {
         if request.group.is_empty() {
             return;
         }
+        pull.inherits_pin = false;
         request.id.clone_from(&id);
         let group = request.group.clone();
         let deadline = Some(now.saturating_add(timeout));
@@ -168,6 +171,20 @@ impl Consumer {
             Some(Box::new(Pin { id: id.clone(), group: group.clone(), since: now, deadline }));
         let account = self.context.account.clone();
         self.advise(Event::Pinned { account, group, id }, now);
+    }
+
+    /// Takes over the former leader's pin from the first request that names it: one that the leader
+    /// has passed on does so in its `header`, one of the pinned client by its id.
+    pub(super) fn inherit_pin(&mut self, request: &PriorityRequest, header: &[u8], now: Timestamp) {
+        let deadline = Some(now.saturating_add(self.priority_timeout()));
+        let Mode::Pull(pull) = &mut self.mode else { return };
+        let id = headers::value(header, PIN_ID).unwrap_or(request.id.as_bytes());
+        if pull.inherits_pin && id.len() == PIN_ID_LEN && id.iter().all(u8::is_ascii_alphanumeric) {
+            let id = String::from_utf8_lossy(id).into_owned();
+            pull.pin =
+                Some(Box::new(Pin { id, group: request.group.clone(), since: now, deadline }));
+            pull.inherits_pin = false;
+        }
     }
 
     /// Applies a changed priority policy to the waiting requests. A pin ends with its policy: it
@@ -221,6 +238,7 @@ impl Consumer {
     pub fn unpin(&mut self, group: &str, now: Timestamp) {
         if let Mode::Pull(pull) = &mut self.mode {
             pull.pin = None;
+            pull.inherits_pin = false;
             self.advise_unpinned(group.to_owned(), "admin", now);
         }
     }

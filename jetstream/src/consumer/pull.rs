@@ -1,5 +1,6 @@
 //! Handling of pull requests.
 
+use super::delivery::PIN_ID;
 use super::pull_request::PullRequest;
 use super::subjects::next_subscription;
 use super::wait_queue::{Served, WaitingRequest};
@@ -75,7 +76,7 @@ impl Consumer {
         let request =
             PullRequest::parse(body).map_err(|error| format!("400 Bad Request - {error}"))?;
         self.check_request(&request)?;
-        self.check_group(&request, turn.now)?;
+        self.check_group(&request, header, turn.now)?;
         self.make_room(turn);
         if request.no_wait {
             self.check_no_wait(turn, &request)?;
@@ -134,7 +135,12 @@ impl Consumer {
     }
 
     /// Checks how a request takes part in a priority group, and keeps a pin alive.
-    fn check_group(&mut self, request: &PullRequest, now: Timestamp) -> Result<(), Refusal> {
+    fn check_group(
+        &mut self,
+        request: &PullRequest,
+        header: &[u8],
+        now: Timestamp,
+    ) -> Result<(), Refusal> {
         let Some(group) = &request.priority else { return Ok(()) };
         let policy = self.config().priority_policy;
         let bad = |text: &str| Err(format!("400 Bad Request - {text}"));
@@ -159,6 +165,9 @@ impl Consumer {
             return bad("Invalid Priority Group");
         }
 
+        if policy == PriorityPolicy::PinnedClient {
+            self.inherit_pin(group, header, now);
+        }
         let pinned = self.pinned_id();
         if pinned.is_empty() || group.id.is_empty() {
             return Ok(());
@@ -291,6 +300,13 @@ impl Consumer {
     pub(crate) fn pass_requests_on(&mut self, moving: MovingPulls, now: Timestamp) {
         let heartbeat = self.heartbeat_header();
         let subject = Bytes::from(next_subscription(self.stream(), self.name()));
+        let mut header = Vec::new();
+        // A client that is told of the change may forget its pin, which would then hold back all.
+        if moving == MovingPulls::All && !self.pinned_id().is_empty() {
+            headers::append(&mut header, PIN_ID, self.pinned_id());
+        }
+        let header = Bytes::from(header);
+
         let Mode::Pull(pull) = &mut self.mode else { return };
         pull.waiting.retain(|request| {
             if moving == MovingPulls::WithoutHeartbeats && !request.heartbeat.is_zero() {
@@ -313,7 +329,12 @@ impl Consumer {
                 heartbeat: request.heartbeat,
                 priority: request.priority.take(),
             };
-            let rest = Unserved::rest_of_pull(subject.clone(), request.reply.clone(), rest);
+            let rest = Unserved::rest_of_pull(
+                subject.clone(),
+                request.reply.clone(),
+                header.clone(),
+                rest,
+            );
             self.effects.push_back(ConsumerEffect::PassOn(Box::new(rest)));
             false
         });

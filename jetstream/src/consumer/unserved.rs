@@ -109,9 +109,15 @@ impl Unserved {
     }
 
     /// What a leader that hands over has not served of a pull request.
-    pub(super) fn rest_of_pull(subject: Bytes, reply: Bytes, rest: PullRequest) -> Unserved {
+    pub(super) fn rest_of_pull(
+        subject: Bytes,
+        reply: Bytes,
+        header: Bytes,
+        rest: PullRequest,
+    ) -> Unserved {
         Unserved {
             subject,
+            header,
             body: Body::Pull(rest),
             ..Unserved::interrupted_pull(OpenPull::to(reply))
         }

@@ -244,3 +244,22 @@ fn a_step_down_with_a_placement_prefers_our_servers_for_a_consumer() {
     cluster.seconds(1);
     assert_eq!(led_by(&cluster, 1, 8), 8);
 }
+
+/// The standby took over while the pinned client was at work.
+#[test]
+fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({ "priority_policy": "pinned_client", "priority_groups": ["g"] }));
+    let pinned = cluster.pull_at(0, "c", "pinned", json!({ "batch": 1, "group": "g" }));
+    cluster.fill(0..2);
+    let first = cluster.take(pinned).pop().expect("a message");
+    let id = jetstream::headers::value(&first.header, "Nats-Pin-Id").map(text);
+    let standby = cluster.pull_at(0, "c", "standby", json!({ "batch": 1, "group": "g" }));
+    cluster.seconds(1);
+
+    cluster.step_down("S.c");
+    let again = cluster.pull_at(0, "c", "again", json!({ "batch": 1, "group": "g", "id": id }));
+    cluster.seconds(1);
+    assert!(cluster.take(standby).is_empty());
+    assert_eq!(text(&cluster.take(again).pop().expect("a message").payload), "1");
+}
