@@ -4,6 +4,7 @@ use super::progress::Progress;
 use super::{Consumer, Turn};
 use crate::config::{ConsumerConfig, DeliverPolicy};
 use crate::consumer::store::paged_map::PagedMap;
+use crate::consumer::store::state::ConsumerState;
 use crate::store::Store;
 use crate::store::error::StoreResult;
 use crate::store::file::record::MAX_SEQUENCE;
@@ -11,6 +12,7 @@ use crate::store::filter::SubjectFilter;
 use crate::store::read_budget::{ALLOWANCE, quickly};
 use crate::stream::LARGE;
 use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
 use sublist::subject::subject_has_wildcard;
 
 /// The maximum number of subjects of a stream in which a wildcard is searched within a turn.
@@ -60,6 +62,25 @@ impl Consumer {
         };
         (!has_wildcard || state.num_subjects <= MAX_SUBJECTS)
             && quickly(store, &mut { ALLOWANCE / 4 }, search).is_some()
+    }
+
+    /// The state for a consumer that has lost its own, and has not seen the messages after `seen`.
+    /// The policies that start at the stream's end would skip those. `None` if its policy will do.
+    pub(crate) fn state_after_loss(
+        config: &ConsumerConfig,
+        created: Timestamp,
+        seen: StreamSequence,
+        store: &mut dyn Store,
+    ) -> StoreResult<Option<ConsumerState>> {
+        let starts_at_end =
+            matches!(config.deliver_policy, DeliverPolicy::New | DeliverPolicy::Last);
+        if !starts_at_end || store.fast_state().last_seq <= seen {
+            return Ok(None);
+        }
+
+        let missed = store.sequence_from_time(created)?.max(seen.next());
+        let chosen = chosen_start(config, &SubjectFilter::any(config.filters()), store, &mut None)?;
+        Ok((missed < chosen).then(|| Progress::starting_at(missed).to_state()))
     }
 
     /// Finds the first message, and remembers it.

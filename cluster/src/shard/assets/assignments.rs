@@ -26,6 +26,7 @@ use crate::meta::group::Group;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
+use crate::shard::meta::lost_watchers;
 use crate::shard::monitor::log::ClusterLog;
 use crate::shard::replica::pull_requests;
 use crate::shard::replica::reads::{Reads, is_strong};
@@ -39,6 +40,7 @@ use jetstream::shard::{
 use jetstream::store::Store;
 use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::stream::Stream;
+use jetstream::types::StreamSequence;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::{Poll, ready};
 
@@ -725,8 +727,18 @@ impl Hosting {
             cx.out.log(Level::Warn, &text);
             None
         });
+        let is_restart = attempt.is_starting && new.created.to_timestamp() < cx.since;
+        let start = match initial {
+            Some(state) if lost_watchers::starts_over(&config, state.delivered) => {
+                (None, Some(StreamSequence::ZERO))
+            }
+            initial => {
+                let entry = cx.engine.entry(stream).filter(|_| is_restart);
+                (initial, entry.map(StreamEntry::last_at_open))
+            }
+        };
         let hosted = cx.with_stream(stream, |it, cx| {
-            it.host_consumer(&new.name, config, new.created, is_replica, initial, cx)
+            it.host_consumer(&new.name, config, new.created, is_replica, start, cx)
         });
         let id = ready!(hosted.ok_or(ErrorKind::StreamNotFound)?)?;
 

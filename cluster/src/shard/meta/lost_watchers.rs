@@ -4,7 +4,8 @@
 //! heartbeats are missing, which takes 10 to 90 s, or when a delivery has an unexpected number. So
 //! the meta leader assigns the consumer to another server with a number that no client expects.
 //!
-//! Invariant: no message is skipped, because the consumer starts at the beginning of its stream.
+//! Invariant: no message is skipped, because the consumer starts at the beginning of its stream,
+//! or [where it first started](starts_over).
 
 use super::membership::is_missing;
 use crate::meta::assignment::ConsumerAssignment;
@@ -12,7 +13,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::watchers::{MAX_MOVING, destinations, is_watcher_on, propose_move};
-use jetstream::config::ConsumerConfig;
+use jetstream::config::{ConsumerConfig, DeliverPolicy};
 use jetstream::types::{SequencePair, StreamSequence};
 use std::collections::BTreeMap;
 
@@ -70,6 +71,16 @@ impl LostWatchers {
     }
 }
 
+/// Whether a consumer that is assigned with `position` is a lost watcher that must start as it
+/// first did, with the first delivery.
+///
+/// A client that has had no delivery resumes at the stream's beginning after a gap, whatever its
+/// deliver policy was. This way it sees none, while any other client still does.
+pub(crate) fn starts_over(config: &ConsumerConfig, position: SequencePair) -> bool {
+    position.consumer.get() == UNEXPECTED_SEQUENCE
+        && !matches!(config.deliver_policy, DeliverPolicy::All | DeliverPolicy::LastPerSubject)
+}
+
 /// Whether a watcher has exactly the settings that a client library gives an ordered consumer. The
 /// client of any other would take the replayed messages for new ones.
 fn is_ordered(name: &str, config: &ConsumerConfig) -> bool {
@@ -116,7 +127,7 @@ mod tests {
             cluster.add_consumer(json!({
                 "name": "w", "ack_policy": "none", "num_replicas": 1, "deliver_subject": "watch",
                 "max_deliver": 1, "flow_control": true, "idle_heartbeat": 30 * SECOND,
-                "deliver_policy": "new", "mem_storage": is_ordered, "ack_wait": ORDERED_ACK_WAIT,
+                "mem_storage": is_ordered, "ack_wait": ORDERED_ACK_WAIT,
             }));
             let host = cluster.leader("S.w");
             let inbox = cluster.subscribe((host + 1) % 3, "watch");
@@ -128,6 +139,29 @@ mod tests {
             let gap = format!(".S.w.1.1.{}.", UNEXPECTED_SEQUENCE + 1);
             let got: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.reply)).collect();
             assert_eq!(got.iter().any(|reply| reply.contains(&gap)), is_ordered, "{got:?}");
+        }
+    }
+
+    /// After the gap, the client of an updates-only watch asked for the bucket's whole history.
+    #[test]
+    fn a_lost_watcher_keeps_its_deliver_policy() {
+        for (policy, start) in [("new", 0), ("by_start_sequence", 4)] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.fill(0..3);
+            cluster.add_consumer(json!({
+                "name": "w", "ack_policy": "none", "num_replicas": 1, "deliver_subject": "watch",
+                "max_deliver": 1, "flow_control": true, "idle_heartbeat": 30 * SECOND,
+                "mem_storage": true, "ack_wait": ORDERED_ACK_WAIT,
+                "deliver_policy": policy, "opt_start_seq": start,
+            }));
+            let host = cluster.leader("S.w");
+            cluster.fill(3..4);
+
+            cluster.kill(host, false);
+            let inbox = cluster.subscribe((host + 1) % 3, "watch");
+            cluster.seconds(8);
+            let got: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.reply)).collect();
+            assert!(got.len() == 1 && got[0].contains(".S.w.1.4.1."), "{policy}: {got:?}");
         }
     }
 }

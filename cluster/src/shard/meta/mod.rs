@@ -13,7 +13,7 @@ pub(crate) mod broken_routes;
 pub(crate) mod foreign_cluster;
 pub(crate) mod leader_queue;
 pub(crate) mod legacy_leaders;
-mod lost_watchers;
+pub(crate) mod lost_watchers;
 pub(crate) mod membership;
 pub(crate) mod move_queue;
 pub(crate) mod reconcile;

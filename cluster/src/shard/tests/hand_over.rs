@@ -263,3 +263,25 @@ fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
     assert!(cluster.take(standby).is_empty());
     assert_eq!(text(&cluster.take(again).pop().expect("a message").payload), "1");
 }
+
+/// It chose its start anew when its stream's replica had caught up.
+#[test]
+fn a_consumer_in_memory_gets_what_was_published_while_its_server_restarted() {
+    for (policy, first) in [("new", 3), ("last", 3), ("all", 0)] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..2);
+        cluster.add_consumer(
+            json!({ "num_replicas": 1, "mem_storage": true, "deliver_policy": policy }),
+        );
+        cluster.fill(2..3);
+        cluster.consume("c", 9);
+
+        let host = cluster.leader("S.c");
+        cluster.stop(host);
+        cluster.seconds(3);
+        cluster.fill(3..5);
+        cluster.start(host);
+        cluster.seconds(12);
+        assert_eq!(cluster.consume("c", 9), numbers(first..5), "{policy}");
+    }
+}

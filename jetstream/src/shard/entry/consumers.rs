@@ -134,6 +134,9 @@ impl StreamEntry {
     /// has no state on this server yet starts with `initial`. [`StreamEntry::convert_consumer`]
     /// must follow unless the consumer stays in its group.
     ///
+    /// `seen` says that the consumer has run before, up to that message at most. If it has lost its
+    /// state, it skips none of the later ones.
+    ///
     /// A job creates a consumer that must search a large stream. [`ShardEvent::Ready`] or
     /// [`ShardEvent::Failed`] then follows, and the assignment must be carried out again.
     ///
@@ -145,7 +148,7 @@ impl StreamEntry {
         config: ConsumerConfig,
         created: DateTime,
         is_replica: bool,
-        initial: Option<ConsumerState>,
+        (initial, seen): (Option<ConsumerState>, Option<StreamSequence>),
         cx: &mut ShardContext<'_>,
     ) -> Poll<Result<ConsumerId, ApiError>> {
         if let Some(id) = self.consumers.id_of(name) {
@@ -212,7 +215,18 @@ impl StreamEntry {
             } else {
                 files.open()
             };
-            builder.build(messages, own?, earlier.or(initial))
+            let own = own?;
+            let mut state = earlier.or(initial);
+            if let Some(seen) = seen.filter(|_| !is_replica && state.is_none() && !own.has_state())
+            {
+                state = Consumer::state_after_loss(
+                    own.config(),
+                    created.to_timestamp(),
+                    seen,
+                    messages,
+                )?;
+            }
+            builder.build(messages, own, state)
         };
 
         if needs_job {

@@ -68,6 +68,8 @@ pub struct StreamEntry {
     saving: StateWrites,
     tracer: Tracer,
     burst: Burst,
+    /// See [`StreamEntry::last_at_open`].
+    last_at_open: StreamSequence,
     /// The last turn has left notifications or effects.
     is_cut_short: bool,
     /// The number of replies to direct gets that wait for a turn.
@@ -99,6 +101,7 @@ impl StreamEntry {
             subscriptions: Subscriptions::new(id, StreamKey::new(account, &name)),
             account: account.to_owned(),
             name,
+            last_at_open: stream.last_sequence(),
             stream,
             consumers: ConsumerSet::default(),
             queue: StoreQueue::new(id),
@@ -120,6 +123,11 @@ impl StreamEntry {
             responses: ThinVec::new(),
             held: 0,
         }
+    }
+
+    /// The stream's last sequence when this server opened it, before any replay or catch-up.
+    pub fn last_at_open(&self) -> StreamSequence {
+        self.last_at_open
     }
 
     /// The stream's id.
