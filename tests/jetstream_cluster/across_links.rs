@@ -473,3 +473,34 @@ fn acknowledgements_from_a_leafnode_survive_step_downs() {
         worker.send(&message.reply, "", &[], b"+ACK");
     }
 }
+
+/// For two seconds, the route of its reply counted as interest.
+#[test]
+fn a_worker_that_has_left_another_cluster_gets_no_message() {
+    let cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
+    let mut owner = cluster.client(0);
+    owner.create_stream(json!({ "name": "S", "placement": { "cluster": "C0" } }));
+    owner.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+    let host = cluster.consumer_leader("S", "c");
+    let wait_for_interest = |server: usize, subject: &str, exists: bool| {
+        cluster[server].wait_for_monitor("/gatewayz?acc_name=A&subs=detail", |gatewayz| {
+            gatewayz["outbound_gateways"].to_string().contains(subject) == exists
+        });
+    };
+    let next = "$JS.API.CONSUMER.MSG.NEXT.S.c";
+    wait_for_interest(2, next, true);
+
+    for inbox in ["worker.1", "worker.*"] {
+        let mut worker = cluster.client(2);
+        worker.subscribe(inbox);
+        worker.send(next, "worker.1", &[], b"1");
+        owner.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 1 }));
+        wait_for_interest(host, inbox, true);
+        drop(worker);
+        wait_for_interest(host, inbox, false);
+
+        owner.publish("S", "");
+        owner.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 0, "num_pending": 1 }));
+        owner.api_ok("STREAM.PURGE.S", Value::Null);
+    }
+}

@@ -9,7 +9,8 @@ use super::Account;
 use crate::core::delivery::Kind;
 use crate::core::peers::Link;
 use crate::core::subscription::Subscription;
-use ::sublist::Matches;
+use ::sublist::subject::match_literal;
+use ::sublist::{Matches, Subscription as _};
 use cluster::links::gateways::replies::routed_reply;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -23,6 +24,8 @@ const CROSSES_WITHIN: Duration = Duration::from_secs(2);
 const MAX_REPLIES: usize = 1 << 16;
 /// The length of the longest routed reply subject that is remembered.
 const MAX_REPLY_BYTES: usize = 512;
+/// The largest table that is searched for the replies of a wildcard inbox that has ended.
+const MAX_SEARCHED: usize = 1024;
 
 /// The return route of one reply.
 #[derive(Clone)]
@@ -32,14 +35,24 @@ pub struct GatewayReply {
     /// The connection to the cluster.
     pub link: Arc<Link>,
     until: Instant,
+    /// The requester has unsubscribed. The route stays, because that news may be older than the
+    /// request, which comes on another connection.
+    has_left: bool,
+}
+
+#[derive(Default)]
+struct Table {
+    replies: HashMap<Box<[u8]>, GatewayReply>,
+    /// When the last reply expires.
+    until: Option<Instant>,
 }
 
 /// An account's recent routed replies, by plain reply subject.
 #[derive(Default)]
 pub struct GatewayReplyMap {
-    /// Whether `replies` has entries; checked for every message.
+    /// Whether `table` has entries; checked for every message.
     any: AtomicBool,
-    replies: Mutex<HashMap<Box<[u8]>, GatewayReply>>,
+    table: Mutex<Table>,
     /// When the last local subscription was made, in milliseconds since the epoch.
     subscribed: AtomicU64,
 }
@@ -76,19 +89,41 @@ impl GatewayReplyMap {
     /// Returns the return route for a reply with that subject.
     pub fn get(&self, subject: &[u8]) -> Option<GatewayReply> {
         let now = Instant::now();
-        let mut replies = self.replies.lock();
-        if let Some(reply) = replies.get(subject).filter(|reply| reply.until > now) {
+        let mut table = self.table.lock();
+        if let Some(reply) = table.replies.get(subject).filter(|reply| reply.until > now) {
             return Some(reply.clone());
         }
-        if replies.values().all(|reply| reply.until <= now) {
-            *replies = HashMap::new();
+        if table.until.is_none_or(|until| until <= now) {
+            *table = Table::default();
             self.any.store(false, Ordering::Relaxed);
         }
         None
     }
 
+    /// Whether the interest in a recent request's reply subject may still be on its way.
+    pub fn expects_interest(&self, subject: &[u8]) -> bool {
+        self.any()
+            && self.get(subject).is_some_and(|it| !it.has_left && !it.link.egress.is_closed())
+    }
+
+    /// Records the end of a subscription. If it is that of a requester, its interest had arrived.
+    pub(super) fn unsubscribed(&self, subscription: &Subscription) {
+        let Some(link) = subscription.link().filter(|_| self.any()) else { return };
+        let subject = subscription.subject();
+        let mut table = self.table.lock();
+        if subject.ends_with(b".*") && table.replies.capacity() <= MAX_SEARCHED {
+            for (plain, reply) in &mut table.replies {
+                reply.has_left |= reply.link.id == link.id && match_literal(plain, subject);
+            }
+        } else if let Some(reply) = table.replies.get_mut(subject) {
+            reply.has_left |= reply.link.id == link.id;
+        }
+    }
+
     fn remember(&self, subject: &[u8], reply: GatewayReply) {
-        let mut replies = self.replies.lock();
+        let mut table = self.table.lock();
+        table.until = table.until.max(Some(reply.until));
+        let replies = &mut table.replies;
         if replies.len() >= MAX_REPLIES {
             // Most replies take milliseconds. Freeing half of the table keeps this scan rare.
             let recent = Instant::now() + CROSSES_WITHIN * 7 / 8;
@@ -97,7 +132,7 @@ impl GatewayReplyMap {
                 replies.clear();
             }
         }
-        expire_before_growth(&mut replies, |reply| reply.until);
+        expire_before_growth(replies, |reply| reply.until);
         replies.insert(subject.into(), reply);
         self.any.store(true, Ordering::Relaxed);
     }
@@ -118,8 +153,10 @@ impl Account {
         let link = to_cluster(way.cluster).or_else(|| from.cloned());
         if let Some(link) = link.filter(|_| reply.len() <= MAX_REPLY_BYTES) {
             let until = Instant::now() + CROSSES_WITHIN;
-            self.gateway_replies
-                .remember(way.subject, GatewayReply { subject: reply.into(), link, until });
+            self.gateway_replies.remember(
+                way.subject,
+                GatewayReply { subject: reply.into(), link, until, has_left: false },
+            );
         }
         (way.subject, Some(reply))
     }

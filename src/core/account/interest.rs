@@ -248,6 +248,7 @@ impl Account {
 
     /// Removes a subscription. It may have been removed already.
     pub fn unsubscribe(&self, subscription: &Arc<Subscription>) {
+        self.gateway_replies.unsubscribed(subscription);
         let _ = self.sublist.remove(subscription);
         count_of_gateway(&self.interest.gateway_removes, std::slice::from_ref(subscription));
         self.interest.changed([subscription], true);

@@ -297,8 +297,7 @@ impl<'a> Driver<'a> {
 fn has_interest(account: &Account, subject: &[u8]) -> bool {
     if !jetstream::api::subjects::is_served_by_asset(subject) {
         // A request from another cluster can overtake the interest in its reply subject.
-        return account.has_interest(subject)
-            || (account.gateway_replies.any() && account.gateway_replies.get(subject).is_some());
+        return account.has_interest(subject) || account.gateway_replies.expects_interest(subject);
     }
     let mut matches = Matches::new();
     account.sublist().match_into(subject, &mut matches);
