@@ -64,6 +64,8 @@ pub enum ReactorMessage {
     AnnounceLameDuck(Token),
     /// Stop accepting clients, and announce lame duck mode to the connected ones.
     LameDuck,
+    /// Stop accepting gateways, and close the inbound ones.
+    CloseInboundGateways,
     /// Close everything and end.
     Shutdown,
 }
@@ -693,6 +695,16 @@ impl Service for Worker {
                     Connection::Mqtt(_) | Connection::Http(_) => {}
                     Connection::Opening(_) => io.close(false),
                     Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_) => {}
+                });
+            }
+            ReactorMessage::CloseInboundGateways => {
+                core.unlisten(Listener::Gateway.id());
+                core.for_each(self, |_, conn, io| {
+                    if let Connection::Gateway(gateway) = conn
+                        && gateway.is_inbound()
+                    {
+                        gateway.link_state.close(io, ClosedState::ServerShutdown);
+                    }
                 });
             }
             ReactorMessage::Shutdown => {

@@ -4,11 +4,15 @@ use super::Server;
 use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
 use crate::connections::worker::ReactorMessage;
+use crate::core::delivery::Kind;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a shutdown waits for MQTT connections to close and for their sessions to be stored.
 const MAX_WILL_WAIT: Duration = Duration::from_secs(1);
+/// The time between closing clients and closing the gateways that bring their replies. A client
+/// that reconnects sends requests at once, and backs off for long if a reply is lost.
+const GATEWAY_PAUSE: Duration = Duration::from_millis(500);
 
 impl Server {
     /// Stops the server: listeners are closed, connections flushed and closed, threads ended.
@@ -25,6 +29,11 @@ impl Server {
         }
         self.close_mqtt_clients();
         self.hand_over_leadership();
+        if self.core().client_count() > 0 && self.receives_for_cluster() {
+            // The other clusters dial another server while the clients are still here.
+            self.connections().reactors.notify_all(|| ReactorMessage::CloseInboundGateways);
+            std::thread::sleep(GATEWAY_PAUSE);
+        }
 
         self.close_monitoring();
         self.core().hash_pool.stop();
@@ -63,6 +72,13 @@ impl Server {
         }
         // JetStream may be out of reach.
         let _ = idle.recv_timeout(MAX_WILL_WAIT);
+    }
+
+    /// Whether other clusters reach the other servers of this one through this server.
+    fn receives_for_cluster(&self) -> bool {
+        let links = &self.core().links;
+        links.of_kind(Kind::Gateway).iter().any(|link| link.shown.accepted)
+            && !links.of_kind(Kind::Router).is_empty()
     }
 
     fn hand_over_leadership(&self) {
@@ -130,6 +146,9 @@ impl Server {
             {
                 return;
             }
+        }
+        if self.receives_for_cluster() && self.core().lifetime.sleep_unless_stopped(GATEWAY_PAUSE) {
+            return;
         }
         self.shutdown();
     }

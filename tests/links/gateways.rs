@@ -159,3 +159,19 @@ fn unknown_clusters_are_refused_where_that_is_configured() {
     a.wait_for_log("Connection to gateway \"A\" rejected");
     wait_for_gateways(&a, &[]);
 }
+
+/// They were cut with the clients, so the replies to those clients' next requests were lost.
+#[test]
+fn a_server_that_stops_closes_its_inbound_gateways_first() {
+    let b = gate("B", &[], &[], "");
+    let _b2 = gate("B", &[], &[b.member.routes], "");
+    b.member.wait_for_peers(1);
+    let mut client = b.client("");
+    client.sync();
+    let _a = gate("A", &[("B", b.gateway)], &[], "");
+    b.wait_for_log("Inbound gateway connection from");
+
+    b.signal("TERM");
+    let first = b.wait_for_log("connection closed: Server Shutdown");
+    assert!(first.contains("Gateway connection closed"), "{first}");
+}

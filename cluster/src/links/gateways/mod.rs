@@ -28,7 +28,7 @@ use std::time::Duration;
 const BETWEEN_ROUNDS: Duration = Duration::from_secs(1);
 /// The longest pause with backoff.
 const BETWEEN_ROUNDS_MAX: Duration = Duration::from_secs(30);
-/// The maximum jitter before a lost connection is redialed.
+/// The maximum jitter before a connection that was lost again within a round is redialed.
 const AFTER_LOSS: Duration = Duration::from_millis(100);
 /// The limit on discovered clusters, and on the addresses taken from one announcement.
 const MAX_REPORTED: usize = 1024;
@@ -81,6 +81,8 @@ struct Remote {
     state: State,
     failures: u32,
     was_connected: bool,
+    /// When the last outbound connection ended.
+    lost_at: Option<Time>,
     /// The number of inbound connections from the cluster.
     inbound: u32,
     /// The cluster was announced during this round, so the round's failures may be from before it
@@ -222,7 +224,11 @@ impl Gateways {
     pub fn ended(&mut self, name: &str, now: Time) {
         let jitter = self.random.between((Duration::ZERO, AFTER_LOSS));
         if let Some(remote) = self.remotes.get_mut(name) {
-            remote.state = State::Waits(now + jitter);
+            // Messages for the cluster are lost meanwhile. But a peer that refuses the login ends
+            // every connection, and must not be dialed in a tight loop.
+            let is_repeated =
+                remote.lost_at.replace(now).is_some_and(|at| now < at + BETWEEN_ROUNDS);
+            remote.state = State::Waits(if is_repeated { now + jitter } else { now });
         }
     }
 
@@ -276,6 +282,7 @@ fn explicit(configured: Vec<Endpoint>) -> Remote {
         state: State::Waits(Time::ZERO),
         failures: 0,
         was_connected: false,
+        lost_at: None,
         inbound: 0,
         is_announced: false,
     }
@@ -361,7 +368,10 @@ mod tests {
         gateways.connected("B");
         assert_eq!(gateways.deadline(), None);
         gateways.ended("B", SECOND);
-        assert!(gateways.deadline().is_some_and(|at| at < SECOND + AFTER_LOSS));
+        assert_eq!(gateways.due(SECOND).len(), 1);
+        gateways.connected("B");
+        gateways.ended("B", SECOND);
+        assert!(gateways.deadline().is_some_and(|at| SECOND < at && at <= SECOND + AFTER_LOSS));
     }
 
     #[test]

@@ -116,6 +116,11 @@ impl Gateway {
         gateway
     }
 
+    /// Whether the other cluster has dialed this connection, and sends its messages on it.
+    pub fn is_inbound(&self) -> bool {
+        self.dialed.is_none()
+    }
+
     /// Continues after a completed TLS handshake.
     pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
         if self.link_state.tls_ended(io, session) {
