@@ -27,8 +27,8 @@ use crate::core::server::Settings;
 use eventloop::{Cause, Input, Io, Taken};
 use parser::mqtt::encode::{self, PINGRESP, connack_v311};
 use parser::mqtt::{
-    Connect, Disconnect, Frame, FrameError, Framing, Packet, PacketError, Property, Reason,
-    Version, decode, decode_connect, expect_connect, frame, packet_type,
+    Connect, Disconnect, Frame, FrameError, Framing, Packet, PacketError, PacketId, Property,
+    Reason, Version, decode, decode_connect, expect_connect, frame, packet_type,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,6 +40,7 @@ pub(super) const TIMER_RETAINED: u8 = 22;
 pub(super) const TIMER_WRITES: u8 = 23;
 const TIMER_TAKEOVER: u8 = 24;
 pub(super) const TIMER_HELD: u8 = 25;
+pub(super) const TIMER_PUBRELS: u8 = 26;
 
 /// A connection whose session is taken over closes once it has been silent for this long.
 const TAKEOVER_SILENCE_MS: u64 = 5;
@@ -61,6 +62,10 @@ const IDENTIFIER_REJECTED: u8 = 2;
 pub enum Event {
     /// The result of the connection's command to the session engine.
     Outcome(Outcome),
+    /// A PUBREL waits for the confirmation of an acknowledgement on this subject, if there is one.
+    PubrelQueued(PacketId, Option<Box<[u8]>>),
+    /// JetStream has confirmed an acknowledgement that a PUBREL waited for.
+    AckConfirmed,
     /// A JetStream response that the connection must act on.
     Answer {
         /// The kind of request, such as `receiver::STORED`.
@@ -546,6 +551,8 @@ impl Connection {
         self.target.refresh_mappings(&self.client);
         match event {
             Event::Outcome(outcome) => self.outcome(io, outcome),
+            Event::PubrelQueued(id, ack) => self.send_pubrels(context, io, ack.map(|it| (id, it))),
+            Event::AckConfirmed => self.send_pubrels(context, io, None),
             Event::Answer { what, id, response } => {
                 let mut own = TrafficBatch::default();
                 self.replied(context, &mut own, io, what, id, &response);
@@ -692,6 +699,7 @@ impl Connection {
             TIMER_RETAINED => self.more_retained(io),
             TIMER_WRITES => self.request_subscription(io),
             TIMER_HELD => self.retry_held(context, io),
+            TIMER_PUBRELS => self.check_pubrels(context, io),
             TIMER_TAKEOVER => self.takeover_timer(io),
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
         }

@@ -13,6 +13,7 @@
 //! window is full are sent in order as it acknowledges.
 
 use super::message::seconds_left;
+use super::pubrel_queue::PubrelQueue;
 use parser::mqtt::PacketId;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -146,6 +147,7 @@ pub struct Deliveries {
     /// The number of entries in `sent` whose subscription has ended.
     abandoned: usize,
     releasing: BTreeMap<PacketId, Releasing>,
+    pub(super) pubrels: PubrelQueue,
     /// Retained messages have no source.
     waiting: VecDeque<(Option<DeliveryId>, QueuedPublish)>,
     /// The ack subject of each source in `waiting`.
@@ -320,9 +322,24 @@ impl Deliveries {
         let sent = self.sent.remove(&id);
         self.abandoned -= usize::from(sent.as_ref().is_some_and(|sent| sent.abandoned));
         let (source, ack) = sent.map_or((None, None), |sent| (sent.source, Some(sent.ack)));
-        self.releasing.entry(id).or_default().source = source;
+        let releasing = self.releasing.entry(id).or_default();
+        releasing.source = source.or(releasing.source);
         self.check_invariants();
         ack
+    }
+
+    /// Records that the client has received a message under this id, perhaps on an earlier
+    /// connection. A redelivery must not reach it under another id, or after the PUBREL.
+    pub(super) fn was_received(&mut self, id: PacketId, source: DeliveryId) {
+        if self.sent.get(&id).is_some_and(|sent| sent.source == Some(source)) {
+            self.acked(id);
+        }
+        if self.waiting_acks.remove(&source).is_some() {
+            self.waiting.retain(|(other, _)| *other != Some(source));
+            self.waiting_bytes.set(self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum());
+        }
+        self.releasing.entry(id).or_default().source = Some(source);
+        self.check_invariants();
     }
 
     /// Records the ack subject of a PUBREL that JetStream has delivered for sending.
@@ -573,5 +590,21 @@ mod tests {
         let mut out = Vec::new();
         deliveries.take_waiting(&mut out, 1_000);
         assert_eq!((&out[3..], deliveries.take_expired().len()), (&[0, 0, 0, 7][..], 1));
+    }
+
+    #[test]
+    fn a_message_whose_pubrel_is_stored_gets_no_second_id_on_the_next_connection() {
+        let source = at(FOO, 1);
+        for earlier in ["nothing", "sent", "queued"] {
+            let mut deliveries = Deliveries::new(10, false);
+            match earlier {
+                "sent" => _ = deliveries.offer(source, 2, b"ack"),
+                "queued" => deliveries.wait(source, b"ack", waiting(vec![0; 3])),
+                _ => {}
+            }
+            deliveries.was_received(id(source.first_id()), source);
+            assert_eq!(deliveries.offer(source, 3, b"ack"), Offer::Known, "{earlier}");
+            assert!(!deliveries.take_waiting(&mut Vec::new(), 0), "{earlier}");
+        }
     }
 }

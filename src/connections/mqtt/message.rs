@@ -26,6 +26,7 @@ use std::borrow::Cow;
 const SUBJECT: &[u8] = b"Nmqtt-Subject";
 const MAPPED: &[u8] = b"Nmqtt-Mapped";
 const RELEASE: &[u8] = b"Nmqtt-PubRel";
+const RELEASED_ACK: &[u8] = b"Nmqtt-Ack";
 const PAYLOAD_FORMAT: &[u8] = b"Nmqtt-Payload-Format";
 const EXPIRY: &[u8] = b"Nmqtt-Expiry";
 const CONTENT_TYPE: &[u8] = b"Nmqtt-Content-Type";
@@ -229,12 +230,21 @@ pub(crate) fn is_published_by(header: &[u8], client: &[u8]) -> bool {
 }
 
 /// The header of a PUBREL that waits for its PUBCOMP. `domain` is that of the session, or empty.
-pub(crate) fn release_header(id: u16, domain: &str) -> Vec<u8> {
+/// `ack` is the ack subject of its message, or empty.
+pub(crate) fn release_header(id: u16, domain: &str, ack: &[u8]) -> Vec<u8> {
     let mut header = VERSION_LINE.to_vec();
     put(&mut header, RELEASE, Decimal::new(u64::from(id)).as_bytes());
     put_domain(&mut header, domain);
+    if !ack.is_empty() {
+        put(&mut header, RELEASED_ACK, ack);
+    }
     header.extend_from_slice(b"\r\n");
     header
+}
+
+/// Returns the ack subject in a PUBREL header, unchecked. The Go server writes none.
+pub(crate) fn released_ack(header: &[u8]) -> Option<&[u8]> {
+    headers::get(header, RELEASED_ACK)
 }
 
 /// Returns the packet id in a PUBREL header, or 0 if there is none.
@@ -354,8 +364,8 @@ mod tests {
 
     #[test]
     fn releases_name_their_packet() {
-        assert_eq!(text(&release_header(123, "")), "NATS/1.0\r\nNmqtt-PubRel:123\r\n\r\n");
-        assert_eq!(released(&release_header(65_535, "")), 65_535);
+        assert_eq!(text(&release_header(123, "", b"")), "NATS/1.0\r\nNmqtt-PubRel:123\r\n\r\n");
+        assert_eq!(released(&release_header(65_535, "", b"ack")), 65_535);
         for none in [&b""[..], b"NATS/1.0\r\n\r\n", b"NATS/1.0\r\nNmqtt-PubRel:70000\r\n\r\n"] {
             assert_eq!(released(none), 0);
         }

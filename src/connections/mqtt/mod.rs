@@ -16,6 +16,7 @@ mod held_requests;
 pub(crate) mod message;
 pub mod names;
 mod publish;
+mod pubrel_queue;
 pub(crate) mod receiver;
 pub mod record;
 mod releases;

@@ -7,14 +7,15 @@
 //! stored copy.
 
 use super::api::{self, ApiResponse, code};
-use super::connection::{Connection, ReactorContext, TIMER_HELD, Will};
+use super::connection::{Connection, ReactorContext, TIMER_HELD, TIMER_PUBRELS, Will};
 use super::held_requests::{HeldRequest, HeldRequests, Retried};
 use super::message::{self, MessageProperties, Published};
 use super::names::{
     IdHash, MESSAGES_PREFIX, RETAINED_PREFIX, STAGED as STAGED_STREAM, staging_prefix,
 };
+use super::pubrel_queue::CHECK_MS;
 use super::receiver::{
-    RELEASED, RELEASED_STORED, RELEASING, RETAINED, STAGED, STORED, STORED_TWICE, UNSTAGED,
+    ACKED, RELEASED, RELEASED_STORED, RELEASING, RETAINED, STAGED, STORED, STORED_TWICE, UNSTAGED,
     is_overloaded,
 };
 use super::retained::NewRetained;
@@ -91,6 +92,7 @@ impl Untouched for Staged {
             released: Vec::new(),
             received: Vec::new(),
             is_registered: false,
+            checks_pubrels: false,
         };
         &NONE
     }
@@ -196,6 +198,8 @@ pub(super) struct Staged {
     received: Vec<(u16, Box<[u8]>)>,
     /// Whether the session is registered in `Publishers`, so that JetStream's responses reach it.
     is_registered: bool,
+    /// The timer for the PUBREL packets that wait to be sent is armed.
+    checks_pubrels: bool,
 }
 
 /// PUBREL packets of one client that are handled at a time. Each takes requests to the JetStream
@@ -274,13 +278,18 @@ impl Connection {
     /// Builds the reply subject for a JetStream request of this connection, and starts waiting for
     /// the response.
     fn reply(&mut self, io: &mut Io<'_>, what: u8, id: u16) -> ReplySubject {
+        let number = self.session.as_ref().map_or(0, |session| session.begin_request());
+        self.await_confirmation(io);
+        self.reply_subject(what, number, id)
+    }
+
+    /// Builds the reply subject for the request of this number.
+    fn reply_subject(&mut self, what: u8, number: u32, id: u16) -> ReplySubject {
         if !std::mem::replace(&mut self.staged.is_registered, true)
             && let Some(session) = &self.session
         {
             self.service.publishers.add(session);
         }
-        let number = self.session.as_ref().map_or(0, |session| session.begin_request());
-        self.await_confirmation(io);
 
         let replies = self.peer.as_ref().map_or("", |peer| &peer.names.replies);
         let mut reply = ReplySubject::new();
@@ -895,11 +904,46 @@ impl Connection {
             return self.acknowledge(io, packet_type::PUBREL, id, reason);
         }
 
+        let header = message::release_header(id.get(), self.domain(), &to);
         self.staged.received.push((id.get(), to));
         let reply = self.reply(io, RELEASING, id.get());
         let subject = session.hash.release_subject();
-        let header = message::release_header(id.get(), self.domain());
         self.request(context, io, subject.as_bytes(), &reply, &header, b"");
+    }
+
+    /// Asks JetStream to confirm the `acks` of queued PUBREL packets, and sends the packets that
+    /// wait for nothing.
+    pub(super) fn send_pubrels(
+        &mut self,
+        context: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        acks: impl IntoIterator<Item = (PacketId, Box<[u8]>)>,
+    ) {
+        let Some(session) = self.session.clone().filter(|_| !io.is_closing()) else { return };
+        for (id, ack) in acks {
+            let reply = self.reply_subject(ACKED, 0, id.get());
+            if !send(context, io, self.client.account(), &ack, &reply, b"", b"") {
+                // The consumer is gone: between two leaders, the acknowledgement would be held.
+                session.deliveries().pubrels.confirm(id);
+            }
+        }
+
+        let mut deliveries = session.deliveries();
+        while let Some(id) = deliveries.pubrels.pop() {
+            encode::ack(io.reply(), packet_type::PUBREL, id, 0, &[]);
+        }
+        if !deliveries.pubrels.is_empty() && !self.staged.checks_pubrels {
+            self.staged.checks_pubrels = true;
+            io.arm(TIMER_PUBRELS, CHECK_MS);
+        }
+    }
+
+    /// Repeats the acknowledgements that are not confirmed, as after the death of a leader.
+    pub(super) fn check_pubrels(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
+        self.staged.checks_pubrels = false;
+        let Some(session) = &self.session else { return };
+        let overdue = session.deliveries().pubrels.overdue();
+        self.send_pubrels(context, io, overdue);
     }
 
     // ---- the will ----

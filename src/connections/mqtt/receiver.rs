@@ -6,7 +6,7 @@
 use super::connection::Event;
 use super::deliveries::{DeliveryId, Offer, QueuedPublish};
 use super::message::{self, Published};
-use super::names::MESSAGES_PREFIX;
+use super::names::{MESSAGES, MESSAGES_PREFIX};
 use super::retained::Retained;
 use super::retained_writes::RetainedWrites;
 use super::session::{Publishers, Session};
@@ -31,6 +31,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
+/// Longer than the ack subject of any session's consumer.
+const MAX_ACK_BYTES: usize = 512;
 
 /// A device's consumers wait while it has more unwritten bytes. Each of its filters has a consumer
 /// with a window of its own, which counts only messages.
@@ -53,6 +55,8 @@ pub(super) const RELEASED_STORED: u8 = b'c';
 pub(super) const UNSTAGED: u8 = b'd';
 /// Request kind: a PUBREL for the client is stored until its PUBCOMP.
 pub(super) const RELEASING: u8 = b'l';
+/// Request kind: a QoS 2 message is acknowledged before its PUBREL is sent.
+pub(super) const ACKED: u8 = b'k';
 
 /// Bits of [`Filter::options`].
 const QOS: u8 = 3;
@@ -301,10 +305,7 @@ impl MqttReceiver for Receiver {
                 let Some(id) = PacketId::new(message::released(header)) else {
                     return true;
                 };
-                session.deliveries().release(id, message.reply);
-                let out = stager.stage(&session.client.egress).0.buffer();
-                encode::ack(out, packet_type::PUBREL, id, 0, &[]);
-                stager.account(4);
+                queue_pubrel(session, id, header, message.reply);
                 true
             }
             Receiver::Answers(publishers, retained_writes) => {
@@ -321,6 +322,47 @@ impl Receiver {
         let Destination::Mqtt(receiver) = &sub.to else { return None };
         (&**receiver as &dyn Any).downcast_ref()
     }
+}
+
+/// Queues a stored PUBREL that JetStream has delivered with the ack subject `reply`.
+fn queue_pubrel(session: &Session, id: PacketId, header: &[u8], reply: &[u8]) {
+    let named = message::released_ack(header);
+    let source = named.and_then(acked_delivery);
+    let ack = named.filter(|_| source.is_some());
+
+    let mut deliveries = session.deliveries();
+    if let Some(source) = source {
+        deliveries.was_received(id, source);
+    }
+    deliveries.release(id, reply);
+    let is_new = deliveries.pubrels.push(id, ack);
+    drop(deliveries);
+    if is_new {
+        notify(session, Event::PubrelQueued(id, ack.map(Box::from)));
+    }
+}
+
+/// The delivery of an MQTT message that a subject acknowledges; `None` for any other subject. A
+/// client may have written it, and the server publishes on it.
+fn acked_delivery(ack: &[u8]) -> Option<DeliveryId> {
+    if ack.len() > MAX_ACK_BYTES || !ack.iter().all(u8::is_ascii_graphic) {
+        return None;
+    }
+    let sequence = AckInfo::parse(ack)?.stream;
+    let tokens: Vec<&str> = std::str::from_utf8(ack).ok()?.split('.').collect();
+    match tokens[..] {
+        [_, _, MESSAGES, name, _, _, _, _, _] | [_, _, _, _, MESSAGES, name, _, _, _, _, _, ..] => {
+            Some(DeliveryId { consumer: super::subscribe::hash(name), sequence })
+        }
+        _ => None,
+    }
+}
+
+/// Has the connection's reactor take the next step.
+fn notify(session: &Session, event: Event) {
+    let client = &session.client;
+    let message = worker::ReactorMessage::Mqtt(client.token(), Box::new(event));
+    session.reactors.send_to(client.reactor, message);
 }
 
 /// Delivers a live message with QoS 0.
@@ -614,11 +656,17 @@ fn respond(
     let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u64>().ok();
     let session = number(connection).and_then(|connection| publishers.get(connection));
     let (Some(session), Some(both)) = (session, number(digits)) else { return };
+    let id = (both & 0xffff) as u16;
+    if *what == ACKED {
+        if PacketId::new(id).is_some_and(|id| session.deliveries().pubrels.confirm(id)) {
+            notify(&session, Event::AckConfirmed);
+        }
+        return;
+    }
     if !u32::try_from(both >> 16).is_ok_and(|request| session.confirm(request)) {
         return;
     }
 
-    let id = (both & 0xffff) as u16;
     let (_, payload) = parts(message);
     let failed = memchr::memmem::find(payload, b"\"error\"").is_some();
     let reply = match (*what, failed) {
@@ -643,8 +691,24 @@ fn respond(
     if is_done && !failed {
         return;
     }
-    // The next step runs on the connection's reactor.
-    let client = &session.client;
-    let event = Box::new(Event::Answer { what: *what, id, response: payload.into() });
-    session.reactors.send_to(client.reactor, worker::ReactorMessage::Mqtt(client.token(), event));
+    notify(&session, Event::Answer { what: *what, id, response: payload.into() });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_pubrel_acknowledges_only_messages_of_mqtt() {
+        for (ack, sequence) in [
+            ("$JS.ACK.$MQTT_msgs.c.1.7.1.1.0", Some(7)),
+            ("$JS.ACK._.hash.$MQTT_msgs.c.1.7.1.1.0", Some(7)),
+            ("$JS.ACK.S.c.1.7.1.1.0", None),
+            ("$JS.ACK.$MQTT_msgs.hash.S.c.1.7.1.1.0", None),
+            ("$JS.ACK.$MQTT_msgs.c.1.7.1.1.0 reply", None),
+            ("$JS.API.$MQTT_msgs.c.1.7.1.1.0", None),
+        ] {
+            assert_eq!(acked_delivery(ack.as_bytes()).map(|it| it.sequence), sequence, "{ack}");
+        }
+    }
 }

@@ -647,7 +647,7 @@ impl Connection {
 
 /// Hashes a consumer name. The seeds are fixed because packet ids derive from the hash and must
 /// survive a restart.
-fn hash(name: &str) -> u64 {
+pub(super) fn hash(name: &str) -> u64 {
     RandomState::with_seeds(1, 2, 3, 4).hash_one(name)
 }
 

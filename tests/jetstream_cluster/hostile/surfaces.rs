@@ -25,7 +25,7 @@ const SCHEDULE_HEADERS: &str = "Nats-Schedule Nats-Schedule-Target Nats-Schedule
     Nats-Schedule-TTL Nats-Schedule-Rollup Nats-Schedule-Time-Zone";
 const BATCH_HEADERS: &str = "Nats-Batch-Id Nats-Batch-Sequence Nats-Batch-Commit";
 const MQTT_HEADERS: &str = "Nmqtt-Pub Nmqtt-PubRel Nmqtt-Subject Nmqtt-Mapped Nmqtt-Publisher \
-    Nmqtt-Expiry Nmqtt-Content-Type Nmqtt-Correlation-Data Nmqtt-Payload-Format \
+    Nmqtt-Expiry Nmqtt-Content-Type Nmqtt-Correlation-Data Nmqtt-Payload-Format Nmqtt-Ack \
     Nmqtt-Response-Topic Nmqtt-User-Property Nmqtt-RFlags Nmqtt-ROrigin Nmqtt-RSource Nmqtt-RTopic";
 
 type Sender = Box<dyn Fn(&mut Tenant, &Value)>;

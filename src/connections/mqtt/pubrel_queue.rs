@@ -1,0 +1,103 @@
+//! PUBREL packets that wait until JetStream has confirmed the acknowledgement of their messages.
+//!
+//! A client forgets a packet id at its PUBREL, and would take a later redelivery for a new message.
+//! The stored PUBREL names its message's ack subject, so that any server can go on from there.
+//!
+//! Invariant: the packets leave in the order in which they came, and an id is queued once.
+
+use parser::mqtt::PacketId;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The interval of [`PubrelQueue::overdue`].
+pub(super) const CHECK_MS: u64 = 500;
+/// Several elections. A consumer that was deleted never confirms, and a client may keep its message
+/// from the application until the PUBREL.
+const MAX_CHECKS: u8 = 30;
+
+struct Unconfirmed {
+    ack: Box<[u8]>,
+    checks: u8,
+}
+
+/// The unsent PUBREL packets of one connection; see the module.
+#[derive(Default)]
+pub(super) struct PubrelQueue {
+    order: VecDeque<PacketId>,
+    /// `None` for a packet that waits only for earlier ones.
+    by_id: BTreeMap<PacketId, Option<Unconfirmed>>,
+}
+
+impl PubrelQueue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.order.is_empty()
+    }
+
+    /// Queues a packet, with the ack subject of its message if that is known. Returns whether it
+    /// is new.
+    pub(super) fn push(&mut self, id: PacketId, ack: Option<&[u8]>) -> bool {
+        let is_new = !self.by_id.contains_key(&id);
+        if is_new {
+            self.by_id.insert(id, ack.map(|ack| Unconfirmed { ack: ack.into(), checks: 0 }));
+            self.order.push_back(id);
+        }
+        is_new
+    }
+
+    /// Ends a packet's wait for JetStream. Returns whether it waited.
+    pub(super) fn confirm(&mut self, id: PacketId) -> bool {
+        self.by_id.get_mut(&id).and_then(Option::take).is_some()
+    }
+
+    /// Takes the next packet that may be sent.
+    pub(super) fn pop(&mut self) -> Option<PacketId> {
+        let id = *self.order.front()?;
+        if self.by_id.get(&id)?.is_some() {
+            return None;
+        }
+        self.by_id.remove(&id);
+        self.order.pop_front()
+    }
+
+    /// Returns the acknowledgements to repeat, and gives up those that were repeated in vain.
+    pub(super) fn overdue(&mut self) -> Vec<(PacketId, Box<[u8]>)> {
+        let mut overdue = Vec::new();
+        for (id, slot) in &mut self.by_id {
+            let Some(unconfirmed) = slot.as_mut() else { continue };
+            unconfirmed.checks += 1;
+            if unconfirmed.checks > MAX_CHECKS {
+                *slot = None;
+            } else if unconfirmed.checks > 1 {
+                overdue.push((*id, unconfirmed.ack.clone()));
+            }
+        }
+        overdue
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ACK: Option<&[u8]> = Some(b"ack");
+
+    #[test]
+    fn packets_leave_in_order_once_they_are_confirmed() {
+        let [a, b, c] = [3, 2, 1].map(|number| PacketId::new(number).unwrap());
+        let mut queue = PubrelQueue::default();
+        assert!(queue.push(a, ACK) && queue.push(b, None) && queue.push(c, ACK));
+        assert!(!queue.push(a, None));
+        assert!(queue.confirm(c) && queue.pop().is_none());
+        assert!(queue.confirm(a));
+        assert_eq!(Vec::from_iter(std::iter::from_fn(|| queue.pop())), [a, b, c]);
+    }
+
+    #[test]
+    fn an_acknowledgement_is_repeated_but_not_for_ever() {
+        let mut queue = PubrelQueue::default();
+        queue.push(PacketId::MIN, ACK);
+        assert!(queue.overdue().is_empty());
+        assert!((1..MAX_CHECKS).all(|_| queue.overdue().len() == 1 && queue.pop().is_none()));
+        assert!(queue.overdue().is_empty());
+        assert_eq!(queue.pop(), Some(PacketId::MIN));
+    }
+}
