@@ -448,3 +448,59 @@ fn a_replicated_mirror_in_a_leaf_cluster_starts_at_a_huge_sequence() {
     client.create_stream(json!({ "name": "M", "num_replicas": 2, "mirror": origin }));
     assert_eq!(client.wait_for_messages("M", 1)["state"]["first_seq"], 1_000_000_000);
 }
+
+/// Between two leaders the leafnode knew of no interest in acknowledgements, and dropped them.
+#[test]
+fn acknowledgements_from_a_leafnode_survive_step_downs() {
+    let (hub, port) = hub("domain: hub");
+    let leaf = single_leaf("L", Some("domain: edge"), ACCOUNTS, remotes(&port, &[("a", "A")], ""));
+    let (mut owner, mut worker) = (hub.client(0), leaf.client(0));
+    owner.create_stream(json!({ "name": "S", "num_replicas": 2 }));
+    owner.fill_stream("S", 40);
+    worker.subscribe("work");
+    let config = json!({
+        "durable_name": "c", "ack_policy": "explicit", "deliver_subject": "work",
+        "max_ack_pending": 1,
+    });
+    owner.create_consumer("S", config);
+
+    for n in 1..=40 {
+        let message = worker.next_message();
+        assert!(message.reply.contains(&format!(".S.c.1.{n}.")), "{message:?}");
+        if n % 5 == 0 {
+            owner.api_ok("CONSUMER.LEADER.STEPDOWN.S.c", Value::Null);
+        }
+        worker.send(&message.reply, "", &[], b"+ACK");
+    }
+}
+
+/// For two seconds, the route of its reply counted as interest.
+#[test]
+fn a_worker_that_has_left_another_cluster_gets_no_message() {
+    let cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
+    let mut owner = cluster.client(0);
+    owner.create_stream(json!({ "name": "S", "placement": { "cluster": "C0" } }));
+    owner.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+    let host = cluster.consumer_leader("S", "c");
+    let wait_for_interest = |server: usize, subject: &str, exists: bool| {
+        cluster[server].wait_for_monitor("/gatewayz?acc_name=A&subs=detail", |gatewayz| {
+            gatewayz["outbound_gateways"].to_string().contains(subject) == exists
+        });
+    };
+    let next = "$JS.API.CONSUMER.MSG.NEXT.S.c";
+    wait_for_interest(2, next, true);
+
+    for inbox in ["worker.1", "worker.*"] {
+        let mut worker = cluster.client(2);
+        worker.subscribe(inbox);
+        worker.send(next, "worker.1", &[], b"1");
+        owner.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 1 }));
+        wait_for_interest(host, inbox, true);
+        drop(worker);
+        wait_for_interest(host, inbox, false);
+
+        owner.publish("S", "");
+        owner.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 0, "num_pending": 1 }));
+        owner.api_ok("STREAM.PURGE.S", Value::Null);
+    }
+}

@@ -109,16 +109,22 @@ impl Unserved {
     }
 
     /// What a leader that hands over has not served of a pull request.
-    pub(super) fn rest_of_pull(subject: Bytes, reply: Bytes, rest: PullRequest) -> Unserved {
+    pub(super) fn rest_of_pull(
+        subject: Bytes,
+        reply: Bytes,
+        header: Bytes,
+        rest: PullRequest,
+    ) -> Unserved {
         Unserved {
             subject,
+            header,
             body: Body::Pull(rest),
             ..Unserved::interrupted_pull(OpenPull::to(reply))
         }
     }
 
     /// A former leader's pull request, whose client must ask again.
-    pub(crate) fn interrupted_pull(OpenPull { reply, wanted }: OpenPull) -> Unserved {
+    pub fn interrupted_pull(OpenPull { reply, wanted }: OpenPull) -> Unserved {
         Unserved {
             subject: Bytes::new(),
             reply,
@@ -189,6 +195,16 @@ impl Unserved {
             },
         };
         send_status(&header);
+    }
+
+    /// Whether a leader had accepted the request, so that it never ends with "no responders".
+    pub fn was_accepted(&self) -> bool {
+        self.was_accepted
+    }
+
+    /// The reply subject and the counts, if this is a pull request with heartbeats.
+    pub fn counted_pull(&self) -> Option<(&[u8], Wanted)> {
+        self.wanted().filter(|_| !self.reply.is_empty()).map(|wanted| (&self.reply[..], wanted))
     }
 
     /// See [`OpenPull::wanted`].

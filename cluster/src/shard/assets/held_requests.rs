@@ -5,17 +5,20 @@
 //! when a leader has subscribed. A leader that hands over does the same with the pull requests that
 //! wait there. The next leader sees ordinary requests, so it may be a Go server.
 //!
-//! Invariant: a request is forwarded or ended, once. Those of a consumer are forwarded in order,
-//! and those of an account take at most [`MAX_BYTES`].
+//! Invariant: a request is forwarded, ended or parked, once. Those of a consumer are forwarded in
+//! order, and those of an account take at most [`MAX_BYTES`].
 
+use super::parked_pulls::ParkedPulls;
 use crate::meta::Change;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
-use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::replica::pull_requests::WAKE_SUBJECT;
-use jetstream::consumer::subjects::{ack_address, addressed_consumer, next_subscription};
+use crate::shard::{ClusterContext, Settings};
+use jetstream::consumer::subjects::{
+    ack_address, ack_subscription, addressed_consumer, leader_subscription, next_subscription,
+};
 use jetstream::consumer::{Failure, Unserved};
 use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -42,6 +45,7 @@ pub(crate) struct HeldRequests {
     turns: VecDeque<Asset>,
     bytes_by_account: BTreeMap<String, usize>,
     due: Time,
+    pub parked: ParkedPulls,
 }
 
 /// Has a shard get the requests that find no leader, for as long as their consumer is assigned.
@@ -58,7 +62,7 @@ impl Fallbacks {
             return;
         };
         if cx.engine.accounts().is_enabled(consumer.account()) {
-            set_fallbacks(consumer, matches!(change, Change::Consumer(..)), cx.out);
+            set_fallbacks(consumer, matches!(change, Change::Consumer(..)), cx.settings, cx.out);
         } else {
             self.unloaded.insert(consumer.account().to_owned());
         }
@@ -72,19 +76,32 @@ impl Fallbacks {
                 return streams.next().is_some();
             }
             for consumer in streams.flat_map(|stream| stream.consumers.values()) {
-                set_fallbacks(consumer, true, cx.out);
+                set_fallbacks(consumer, true, cx.settings, cx.out);
             }
             false
         });
     }
 }
 
-fn set_fallbacks(assignment: &ConsumerAssignment, exists: bool, out: &mut dyn Host) {
+fn set_fallbacks(
+    assignment: &ConsumerAssignment,
+    exists: bool,
+    settings: &Settings,
+    out: &mut dyn Host,
+) {
     let (account, stream, name) = (assignment.account(), &assignment.stream, &assignment.name);
     let config = &assignment.consumer.config;
-    let is_wanted = exists && config.answers_pulls();
-    out.set_fallback(account, &next_subscription(stream, name), is_wanted && !config.is_push());
-    out.set_fallback(account, &ack_address(stream, name), is_wanted && config.takes_acks());
+    let takes_acks = exists && config.takes_acks();
+    out.set_fallback(account, &next_subscription(stream, name), exists && !config.is_push());
+    out.set_fallback(account, &ack_address(stream, name), takes_acks);
+
+    // A leafnode sends pull requests for the API's subscription, but would drop acknowledgements
+    // between two leaders. One that hosts the consumer itself must not send them all to its hub.
+    let group = &assignment.group;
+    let is_announced = takes_acks
+        && group.is_replicated()
+        && (group.cluster == settings.cluster || out.nearest_clusters().contains(&group.cluster));
+    out.announce_to_leafnodes(account, &ack_subscription(stream, name), is_announced);
 }
 
 impl HeldRequests {
@@ -123,7 +140,7 @@ impl HeldRequests {
             cx.out.warn_rate_limited(&format!(
                 "JetStream drops requests of account '{account}': too many wait for consumer leaders"
             ));
-            return held.end(account, Err(Failure::Unavailable), cx);
+            return held.end(&consumer, Err(Failure::Unavailable), &mut self.parked, cx);
         }
 
         self.bytes_by_account.insert(account.clone(), bytes);
@@ -135,6 +152,7 @@ impl HeldRequests {
 
     /// Forwards the requests whose consumers have leaders, and ends those that wait in vain.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        self.parked.tick(cx);
         if self.deadline().is_none_or(|due| cx.time < due) {
             return;
         }
@@ -149,6 +167,7 @@ impl HeldRequests {
         for _ in 0..self.turns.len() {
             self.check_next(Time::MAX, cx);
         }
+        self.parked.stop(cx);
     }
 
     /// Checks the consumer whose turn it is. Only requests that may wait beyond `limit` stay.
@@ -161,7 +180,7 @@ impl HeldRequests {
         let may_wait = leader == Err(Failure::NoLeader);
         for held in requests.extract_if(.., |held| !may_wait || held.until <= limit) {
             *bytes -= held.request.size();
-            held.end(&consumer.account, leader, cx);
+            held.end(&consumer, leader, &mut self.parked, cx);
         }
 
         if *bytes == 0 {
@@ -176,7 +195,24 @@ impl HeldRequests {
 }
 
 impl Held {
-    fn end(self, account: &str, leader: Result<(), Failure>, cx: &mut ClusterContext<'_>) {
+    fn end(
+        self,
+        consumer: &Asset,
+        leader: Result<(), Failure>,
+        parked: &mut ParkedPulls,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let account = &consumer.account;
+        if let Some((reply, wanted)) = self.request.counted_pull() {
+            if !cx.out.has_interest(account, reply) {
+                return parked.park(consumer.clone(), reply, wanted, cx.time);
+            }
+            // "No responders" does not make its client pull again.
+            if leader == Err(Failure::Unavailable) && !self.request.was_accepted() {
+                parked.park(consumer.clone(), reply, wanted, cx.time);
+            }
+        }
+
         let waited = cx.time.saturating_sub(self.since);
         // Not from the stream's client, which does not get its own messages: this server may lead.
         let from = ClientId::API;
@@ -188,9 +224,11 @@ impl Held {
 }
 
 /// Checks that a request for the consumer would reach its leader.
-fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure> {
+pub(super) fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure> {
     let name = consumer.consumer.as_deref().ok_or(Failure::Deleted)?;
-    let subject = next_subscription(&consumer.stream, name);
+    let assigned = cx.meta.assignments().consumer(&consumer.account, &consumer.stream, name);
+    let config = &assigned.ok_or(Failure::Deleted)?.consumer.config;
+    let subject = leader_subscription(&consumer.stream, name, config);
     if cx.out.has_literal_interest(&consumer.account, subject.as_bytes()) {
         return Ok(());
     }
@@ -267,5 +305,25 @@ mod tests {
             statuses.iter().filter(|status| *status == "503").count()
         });
         assert!(refused[0] == refused[1] && (1..2_000).contains(&refused[0]), "{refused:?}");
+    }
+
+    /// The consumers of MQTT sessions, which take no pulls, lost them.
+    #[test]
+    fn an_acknowledgement_waits_through_an_election() {
+        for subject in ["deliver", "$MQTT.sub.x"] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            let inbox = cluster.subscribe(0, subject);
+            cluster.add_consumer(json!({ "deliver_subject": subject, "ack_wait": 600 * SECOND }));
+            cluster.fill(0..1);
+            let message = cluster.take(inbox).pop().expect("a message");
+
+            cluster.mute(&["$NRG.V.C-"]);
+            cluster.step_down("S.c");
+            cluster.publish(0, &text(&message.reply), "", "", "");
+            cluster.seconds(1);
+            cluster.mute(&[]);
+            cluster.seconds(10);
+            assert_eq!(cluster.progress("S.c"), [1, 1, 0], "{subject}");
+        }
     }
 }

@@ -33,7 +33,7 @@ use crate::api::level;
 use crate::api::responses::StreamInfo;
 use crate::config::{RetentionPolicy, StorageType};
 use crate::consumer::store::files::ConsumerDirectory;
-use crate::consumer::subjects::{acked_consumer_v2, next_subscription};
+use crate::consumer::subjects::{acked_consumer_v2, leader_subscription};
 use crate::consumer::{ConsumerInfo, Unserved};
 use crate::stream::sourcing::StreamSourceInfo;
 use crate::stream::{DirectGet, Inbound, LARGE, Origin, Stream, SubscriptionId};
@@ -68,6 +68,8 @@ pub struct StreamEntry {
     saving: StateWrites,
     tracer: Tracer,
     burst: Burst,
+    /// See [`StreamEntry::last_at_open`].
+    last_at_open: StreamSequence,
     /// The last turn has left notifications or effects.
     is_cut_short: bool,
     /// The number of replies to direct gets that wait for a turn.
@@ -99,6 +101,7 @@ impl StreamEntry {
             subscriptions: Subscriptions::new(id, StreamKey::new(account, &name)),
             account: account.to_owned(),
             name,
+            last_at_open: stream.last_sequence(),
             stream,
             consumers: ConsumerSet::default(),
             queue: StoreQueue::new(id),
@@ -120,6 +123,11 @@ impl StreamEntry {
             responses: ThinVec::new(),
             held: 0,
         }
+    }
+
+    /// The stream's last sequence when this server opened it, before any replay or catch-up.
+    pub fn last_at_open(&self) -> StreamSequence {
+        self.last_at_open
     }
 
     /// The stream's id.
@@ -191,9 +199,9 @@ impl StreamEntry {
                 {
                     // Followers get these too, if they have led any consumer of the stream.
                     let is_led_elsewhere = !entry.serves_clients() && {
-                        let pulls = next_subscription(&self.name, entry.name());
-                        !entry.consumer.config().answers_pulls()
-                            || cx.out.has_literal_interest(&self.account, pulls.as_bytes())
+                        let config = entry.consumer.config();
+                        let of_leader = leader_subscription(&self.name, entry.name(), config);
+                        cx.out.has_literal_interest(&self.account, of_leader.as_bytes())
                     };
                     if !is_led_elsewhere {
                         self.receive(Target::Ack(entry.id), message, cx);
