@@ -109,6 +109,8 @@ pub struct ConsumerSet {
     by_name: BTreeMap<String, ConsumerId>,
     /// The consumers that serve mirrors and sources.
     direct: BTreeSet<ConsumerId>,
+    /// The durable consumers with `mem_storage`.
+    volatile: BTreeSet<ConsumerId>,
     filters: FilterIndex<ConsumerId>,
     /// The consumers that may hold deliveries which their filters do not match any more.
     refiltered: BTreeSet<ConsumerId>,
@@ -136,6 +138,9 @@ impl ConsumerSet {
         if config.direct {
             self.direct.insert(id);
         }
+        if config.mem_storage && config.is_durable() {
+            self.volatile.insert(id);
+        }
         self.filters.insert(id, config);
         self.by_id.insert(id, Box::new(entry));
     }
@@ -144,6 +149,7 @@ impl ConsumerSet {
         let entry = self.by_id.remove(&id)?;
         self.by_name.remove(entry.consumer.name());
         self.direct.remove(&id);
+        self.volatile.remove(&id);
         self.filters.remove(id, entry.consumer.config());
         Some(entry)
     }
@@ -190,6 +196,11 @@ impl ConsumerSet {
 
     pub(crate) fn direct(&self) -> &BTreeSet<ConsumerId> {
         &self.direct
+    }
+
+    /// Whether a durable consumer has `mem_storage`.
+    pub(crate) fn has_volatile(&self) -> bool {
+        !self.volatile.is_empty()
     }
 
     pub(crate) fn len(&self) -> usize {

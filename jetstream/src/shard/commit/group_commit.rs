@@ -13,6 +13,7 @@ use crate::disk::DiskJob;
 use crate::guarantees::Commit;
 use crate::shard::assets::staging::FileStaging;
 use crate::shard::entry::store_jobs::{Cost, Moment};
+use crate::shard::entry::volatile::VolatileMarker;
 use crate::shard::scheduler::job::Job;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{AssetId, ConsumerId, ShardContext, StreamEntry, StreamId};
@@ -50,6 +51,7 @@ pub(crate) struct SyncState {
     /// When what was acknowledged without a sync gets one.
     late_at: Option<Timestamp>,
     reservation: Reservation,
+    pub(crate) volatile: VolatileMarker,
     /// Sequences beyond the stream's end that its recovered consumers had delivered.
     lost_deliveries: Vec<StreamSequence>,
     pub(crate) deferred_writes: DeferredWrites,

@@ -4,6 +4,7 @@
 //! changes no other.
 
 use super::effects::Listeners;
+use super::volatile;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
 use crate::config::{ConsumerConfig, RetentionPolicy};
@@ -333,6 +334,10 @@ impl StreamEntry {
             self.pump_consumer(id, cx);
         }
         self.set_consumer_offline(&name, None, cx);
+        // A stream that is starting checks this when it begins.
+        if !self.is_starting() {
+            volatile::check(self, cx);
+        }
         id
     }
 
@@ -412,6 +417,7 @@ impl StreamEntry {
                 self.release_from(needed_from, cx);
             }
         }
+        volatile::check(self, cx);
         deleted
     }
 

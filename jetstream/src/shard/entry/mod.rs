@@ -13,6 +13,7 @@ pub(crate) mod slow_read;
 mod state_writes;
 pub(crate) mod store_jobs;
 pub(super) mod stream_replica;
+pub(crate) mod volatile;
 
 use super::accounts::account::Account;
 use super::api::info::InfoOptions;
@@ -267,7 +268,7 @@ impl StreamEntry {
 
     /// Starts a stream once its consumers are recovered.
     pub fn begin_stream(&mut self, cx: &mut ShardContext<'_>) {
-        self.release_opened(false, cx);
+        self.release_opened(cx);
         self.queue.resume(cx.ready);
         self.write_stream(cx, |entry, cx| entry.stream.start(cx.now));
     }
@@ -405,6 +406,7 @@ impl StreamEntry {
                 entry.release_from(StreamSequence::ZERO, cx);
             }
         });
+        volatile::check(self, cx);
         stored.map_err(|error| ErrorKind::StreamUpdate.with(error))
     }
 }

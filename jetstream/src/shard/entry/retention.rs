@@ -6,6 +6,7 @@
 //! no consumer.
 
 use super::store_jobs::Cost;
+use super::volatile;
 use crate::config::RetentionPolicy;
 use crate::consumer::Acknowledged;
 use crate::consumer::index::filters as filters_of;
@@ -33,6 +34,8 @@ pub(crate) enum Release {
     Unwanted,
     /// No messages, but a job.
     Preparation(Preparation),
+    /// No messages, but the job of [`volatile::update`].
+    VolatileMarker,
 }
 
 impl Release {
@@ -168,18 +171,18 @@ impl StreamEntry {
 
     /// Checks an unreplicated stream that was opened, or was a replica. It may have stopped between
     /// an acknowledgement or a consumer's deletion and the removal of the messages.
-    ///
-    /// Unless it `knows_consumers`, it keeps what matches no consumer: one with `mem_storage` leaves
-    /// no files, and its client may create it again.
-    pub(crate) fn release_opened(&mut self, knows_consumers: bool, cx: &mut ShardContext<'_>) {
-        let stream = &self.stream;
-        if !stream.removes_acknowledged() || stream.is_replicated() {
+    pub(crate) fn release_opened(&mut self, cx: &mut ShardContext<'_>) {
+        if !self.stream.removes_acknowledged() || self.stream.is_replicated() {
+            return;
+        }
+        let lacks_consumers = volatile::recover(self, cx);
+        if lacks_consumers {
             return;
         }
 
-        let drops_unwanted =
-            knows_consumers && stream.config().retention == RetentionPolicy::Interest;
-        let searches = drops_unwanted && self.is_large();
+        let stream = &self.stream;
+        let is_interest = stream.config().retention == RetentionPolicy::Interest;
+        let searches = is_interest && self.is_large();
         // A consumer needs every message that it takes and has not delivered yet.
         let states = self
             .consumers
@@ -187,12 +190,12 @@ impl StreamEntry {
             .filter_map(|c| c.consumer.committed_state().or(c.consumer.store().state().ok()));
         let delivered = states.map(|state| state.delivered.stream.max(state.ack_floor.stream));
         let delivered = delivered.max().unwrap_or_default().min(stream.last_sequence());
-        let last = if drops_unwanted && !searches { stream.last_sequence() } else { delivered };
+        let last = if is_interest && !searches { stream.last_sequence() } else { delivered };
 
         let range = Range {
             first: StreamSequence::ZERO,
             last,
-            keeps_unwanted: !drops_unwanted,
+            keeps_unwanted: !is_interest,
             prepared: None,
         };
         self.release_range(range, cx);
@@ -230,6 +233,7 @@ impl StreamEntry {
                 let load = move |store: &mut dyn Store| store.prefetch(&Access::Remove(sequence));
                 store.spawn(Cost::Waits, load, cx, |_, (), _| {});
             }
+            Release::VolatileMarker => volatile::update(store, cx),
             Release::Unwanted => {
                 let configs = store.entry().consumers.configs().map(|(_, config)| config);
                 let filters: Vec<String> =

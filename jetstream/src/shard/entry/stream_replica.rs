@@ -202,7 +202,7 @@ impl StreamEntry {
             entry.wake_waiting(cx);
         });
         // The removals that were proposed or left to a review have ended with the log.
-        self.release_opened(true, cx);
+        self.release_opened(cx);
     }
 
     /// Sets a replica's standing, which pauses or resumes its consumers and direct gets.

@@ -136,6 +136,11 @@ impl Files {
         self.has_stale_assignments = are_stale;
     }
 
+    /// Whether a cluster's assignments name all consumers, also those without files.
+    pub(crate) fn has_confirmed_assignments(&self) -> bool {
+        self.settings.clustered.is_some() && !self.has_stale_assignments
+    }
+
     pub(crate) fn set_parallel_for(&mut self, parallel_for: ParallelFor) {
         self.parallel_for = parallel_for;
     }

@@ -56,10 +56,15 @@ pub(crate) fn restore_point(stream: &Path) -> PathBuf {
     stream.join("restored.db")
 }
 
+/// The file that says that a stream keeps messages for a durable consumer in memory.
+pub(crate) fn volatile_marker(stream: &Path) -> PathBuf {
+    stream.join("volatile.db")
+}
+
 /// Whether a server gives this name to an entry of a stream's directory.
 pub(crate) fn is_entry_of_stream(name: &str) -> bool {
     let files = ["meta.inf", "meta.sum", "meta.key", "last-log", "_test_"];
-    let records = ["sources.db", "lost.db", "restored.db", "reserved.db"];
+    let records = ["sources.db", "lost.db", "restored.db", "reserved.db", "volatile.db"];
     let dirs = ["msgs", "__msgs__", "__new_msgs__", "obs", "obs.bad", "batches"];
     let name = name.trim_end_matches(".tmp");
     files.contains(&name) || records.contains(&name) || dirs.contains(&name)

@@ -103,11 +103,26 @@ fn a_consumer_whose_deletion_was_answered_does_not_come_back() {
             let is_gone = info["error"]["err_code"] == 10014;
             assert!(is_gone || response.is_none(), "{context}: {info}");
             let held = bench.api(&format!("STREAM.INFO.{stream}"), "")["state"]["messages"].clone();
-            // A start cannot tell a deleted consumer from one that was in memory.
-            let expected = if stream == "S" { 2..=2 } else { u64::from(!is_gone)..=1 };
-            assert!(held.as_u64().is_some_and(|held| expected.contains(&held)), "{context}");
+            let expected = if stream == "S" { 2 } else { u64::from(!is_gone) };
+            assert_eq!(held, expected, "{context}");
         });
     }
+}
+
+/// A start took a durable with `mem_storage` for deleted, and removed its messages.
+#[test]
+#[ignore = "long"]
+fn a_message_for_a_durable_in_memory_is_there_if_it_was_acknowledged() {
+    let publish = |bench: &mut Bench| {
+        let durable = r#"{"stream_name":"I","config":{"durable_name":"m","ack_policy":"explicit","mem_storage":true}}"#;
+        bench.publish_in("$G", "$JS.API.CONSUMER.CREATE.I.m", "created", "", durable);
+        bench.publish_in("$G", "$JS.API.CONSUMER.DELETE.I.c", "deleted", "", "");
+        bench.publish_in("$G", "i", "answer", "", "x");
+    };
+    interrupt("a publish", publish, |bench, response, context| {
+        let held = bench.api("STREAM.INFO.I", "")["state"]["messages"].clone();
+        assert!(held == 2 || response.is_none(), "{context}: {held}");
+    });
 }
 
 /// The consumer's state was written and the removal of the message was not: it stayed in the work
