@@ -281,20 +281,20 @@ fn a_job_outside_a_narrowed_filter_goes_even_if_the_next_leader_must_remove_it()
 }
 
 #[test]
-fn a_finished_job_goes_even_if_another_consumer_has_taken_over_its_subject() {
+fn a_review_keeps_a_job_until_its_worker_and_its_mirror_have_acknowledged_it() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
-    cluster.add_consumer(json!({ "filter_subject": "s.*" }));
-    cluster.send_all(&[("s.a", "", "0"), ("s.a", "", "1")]);
-    let job = cluster.fetch("c", 1).pop().expect("a job");
-    let (leader, other) = (cluster.leading("S"), cluster.followers("S")[0]);
-    cluster.hand_over("S.c", other);
-    cluster.add_consumer(json!({ "filter_subject": "s.b" }));
-    cluster.add_durable("d", json!({ "filter_subject": "s.a" }));
-    cluster.kill(leader, false);
-    cluster.ask(other, &text(&job.reply), "+ACK").expect("a confirmation");
-    cluster.seconds(12);
-    cluster.start(leader);
-    assert_eq!(cluster.content("S"), ["1"]);
+    cluster.add_consumer(json!({}));
+    cluster.add_stream(json!({ "name": "T", "mirror": { "name": "S" } }));
+    cluster.fill(0..2);
+    cluster.seconds(3);
+    cluster.step_down("S");
+    assert_eq!(cluster.content("S"), numbers(0..2));
+
+    cluster.mute(&["$JS.M."]);
+    cluster.fill(2..3);
+    assert_eq!(cluster.consume("c", 3), numbers(0..3));
+    cluster.step_down("S");
+    assert_eq!(cluster.content("S"), ["2"]);
 }
 
 #[test]

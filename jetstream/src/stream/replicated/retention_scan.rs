@@ -151,9 +151,8 @@ impl Stream {
             }
             let Demand { is_taken, is_needed, cost } = demand(next, message.subject());
             spent += cost;
-            // A work queue keeps what no consumer takes yet. A finished job goes even if a later
-            // consumer would take it.
-            if leads && (self.is_finished(next) || (!is_needed && (is_interest || is_taken))) {
+            // A work queue keeps what no consumer takes yet.
+            if leads && !is_needed && (is_interest || is_taken || self.is_finished(next)) {
                 self.propose_removal(next);
             } else if !leads && is_interest && !is_taken {
                 if now.saturating_since(message.timestamp()) < GRACE {
