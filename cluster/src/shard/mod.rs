@@ -226,7 +226,9 @@ impl ServerShard {
                 || cluster.state.held_requests.deadline().is_some()
                 || cluster.state.watchers.deadline().is_some()
                 || (cluster.state.leadership.expects_successors(&cluster.services, time)
-                    && (cluster.state.router.waiting() > 0 || awaits_successor(&cluster.services)))
+                    && (cluster.state.router.waiting() > 0
+                        || awaits_successor(&cluster.services)
+                        || cluster.state.assets.replicas().holds_confirmations(&self.engine)))
         })
     }
 

@@ -63,8 +63,9 @@ impl Consumer {
         }
 
         let target = AckTarget::parse(subject).unwrap_or_default();
+        let is_ack = matches!(payload, b"" | b"+ACK" | b"+OK");
         let is_confirmed = match payload {
-            b"" | b"+ACK" | b"+OK" => self.acknowledge(turn, target, true),
+            _ if is_ack => self.acknowledge(turn, target, true),
             PROGRESS => {
                 self.progress_update(target.stream, turn.now);
                 true
@@ -88,7 +89,11 @@ impl Consumer {
         };
 
         if is_confirmed && !target.stream.is_zero() {
-            self.confirm(reply);
+            if is_ack || payload.starts_with(TERM) {
+                self.confirm_finished(target.stream, reply);
+            } else {
+                self.confirm(reply);
+            }
         }
         self.publish_dead_letters(turn);
         self.check_invariants();

@@ -429,7 +429,7 @@ impl Consumer {
                 AckTarget { stream, consumer: pending.sequence, deliveries: failure.deliveries };
             self.acknowledge(turn, target, false);
         }
-        self.confirm(&failure.confirm_to);
+        self.confirm_finished(stream, &failure.confirm_to);
     }
 
     fn record_failed_attempt(&mut self, error: &str, now: Timestamp) {

@@ -25,6 +25,13 @@ pub enum ConsumerEffect {
         /// The header block, empty for none.
         header: Bytes,
     },
+    /// Confirm an acknowledgement once the replicated work queue has removed its job.
+    ConfirmRemoval {
+        /// The acknowledged message.
+        job: StreamSequence,
+        /// Where the empty confirmation is sent.
+        subject: Bytes,
+    },
     /// Publish a dead letter.
     DeadLetter(Box<DeadLetter>),
     /// Subscribe to this subject in place of the previous one, or to none, and pass its messages to
@@ -64,6 +71,17 @@ pub enum ConsumerEffect {
     Warn(String),
     /// An error for the log.
     Error(String),
+}
+
+impl ConsumerEffect {
+    /// Whether it confirms an acknowledgement.
+    pub(crate) fn is_confirmation(&self) -> bool {
+        match self {
+            ConsumerEffect::Send { header, .. } => header.is_empty(),
+            ConsumerEffect::ConfirmRemoval { .. } => true,
+            _ => false,
+        }
+    }
 }
 
 /// A message on its way to a client.

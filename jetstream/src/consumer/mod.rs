@@ -671,6 +671,16 @@ impl Consumer {
         }
     }
 
+    /// Like [`Consumer::confirm`], for an ACK or a TERM, after which a work queue removes the `job`.
+    fn confirm_finished(&mut self, job: StreamSequence, reply: &[u8]) {
+        if !reply.is_empty() && self.retention == RetentionPolicy::WorkQueue && self.is_replica() {
+            let subject = Bytes::copy_from_slice(reply);
+            self.effect(ConsumerEffect::ConfirmRemoval { job, subject });
+        } else {
+            self.confirm(reply);
+        }
+    }
+
     fn send_confirmation(&mut self, subject: Bytes) {
         self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header: Bytes::new() });
     }

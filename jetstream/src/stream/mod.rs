@@ -25,6 +25,7 @@ mod apply;
 mod batch;
 mod check;
 pub mod config;
+mod confirmations;
 pub mod context;
 mod counter;
 mod decimal;
@@ -59,7 +60,7 @@ pub use direct_get::{DirectGet, GetRequest, Reading};
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use removal::{LARGE, PurgedStore};
 pub use replicated::{
-    BatchPosition, Change, Demand, NotApplied, QueueLimits, Repairs, ReplicaStatus,
+    BatchPosition, Change, Demand, NotApplied, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
     ReplicatedMessage, StoreRules, StoreTail, Verdict,
 };
 pub use rules::stored_size;
@@ -83,6 +84,7 @@ use ack::AckWriter;
 use apply::BatchMember;
 use batch::{AtomicBatches, FastBatches, FastReply};
 use bytes::Bytes;
+use confirmations::HeldConfirmations;
 pub(crate) use dedupe::RecentIds;
 use dedupe::{Dedupe, IdRecovery};
 use incidents::Incidents;
@@ -121,6 +123,8 @@ pub struct Stream {
     interest: Interest,
     /// The proposals or syncs of new messages, if this is a work queue.
     flow: Flow,
+    /// Not part of `replica`, because they outlast a scale-down.
+    confirmations: HeldConfirmations,
     transform: Option<SubjectTransform>,
     republish: Option<Republish>,
     atomic: AtomicBatches,
@@ -181,6 +185,7 @@ impl Stream {
             id_recovery: IdRecovery::Due,
             interest: Interest::default(),
             flow: Flow::default(),
+            confirmations: HeldConfirmations::default(),
             transform: transform_of(&config),
             republish: Republish::of(&config),
             atomic: AtomicBatches::default(),
@@ -422,6 +427,7 @@ impl Stream {
             self.sourcing.next_deadline(),
             self.failure.deadline(),
             self.flow.deadline(),
+            self.confirmations.deadline(),
         ]
         .into_iter()
         .flatten()
@@ -461,6 +467,9 @@ impl Stream {
         if due(self.flow.deadline()) {
             self.end_flow();
         }
+        if due(self.confirmations.deadline()) {
+            self.sweep_confirmations(now);
+        }
         self.expire_atomic(now);
         self.fast.expire(now);
         if due(self.sourcing.next_deadline()) {
@@ -478,6 +487,7 @@ impl Stream {
         self.sourcing.clock_stepped(step);
         self.failure.clock_stepped(step);
         self.flow.clock_stepped(step);
+        self.confirmations.clock_stepped(step);
     }
 
     /// The configuration in force.

@@ -6,7 +6,7 @@
 //! While a work queue has a steady [`Flow`] of messages, its removals share the log entry or the
 //! sync of the next message. The stream's timer ends the flow if none comes.
 
-use super::Stream;
+use super::{QueueReaders, Stream};
 use crate::config::RetentionPolicy;
 use crate::guarantees::ReadConsistency;
 use crate::store::error::{StoreError, StoreResult};
@@ -166,7 +166,11 @@ impl Stream {
             return Ok(false);
         }
         if self.replica.is_some() {
-            if self.replica_status().knows_consumers {
+            // A worker may wait for this removal, so it must not depend on the meta group.
+            let status = self.replica_status();
+            if status.knows_consumers
+                || (status.readers == QueueReaders::Workers && self.is_finished(sequence))
+            {
                 self.propose_acknowledged(sequence);
             } else {
                 self.request_review(sequence, sequence);

@@ -854,7 +854,7 @@ fn try_defer(
     }
 
     let created = consumer.created.to_timestamp();
-    if is_current && Reads::may_start((group, id), (name, created), None, cx) {
+    if is_current && Reads::may_start(group, (name, created), None, cx) {
         return false;
     }
     cx.changes.defer(stream, name, change.clone(), origin);

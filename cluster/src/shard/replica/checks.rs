@@ -269,6 +269,12 @@ impl Replicas {
         }
     }
 
+    /// Whether clients wait for a work queue's replica to remove their jobs.
+    pub(crate) fn holds_confirmations(&self, engine: &Shard) -> bool {
+        let mut streams = self.streams.values().filter_map(|it| engine.stream(it.stream()));
+        streams.any(|stream| stream.holds_confirmations())
+    }
+
     /// Whether [`Replicas::review_streams`] has something to do.
     pub(crate) fn can_review(&self, work: &Worklists, engine: &Shard) -> bool {
         let is_ready =

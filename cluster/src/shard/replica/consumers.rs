@@ -8,7 +8,7 @@
 use super::checks::ready_successor;
 use super::propose::propose_all;
 use super::pull_requests::{self, MAX_KEPT, QUIET_AFTER};
-use super::reads::Reads;
+use super::reads::{Reads, is_strong};
 use super::streams::StreamReplica;
 use crate::entries::consumer;
 use crate::meta::assignment::ConsumerAssignment;
@@ -30,7 +30,7 @@ use std::sync::Arc;
 /// How long a consumer's leader keeps leading while its replica of the stream is not current.
 pub(super) const BEHIND_FOR: Time = Time::from_secs(10);
 /// How long a leader waits for pending messages that a current stream replica lacks. They never
-/// come if all replicas have lost them.
+/// come if all replicas have lost them. It waits no longer for a work queue's ReadIndex round.
 const MAX_PENDING_WAIT: Time = Time::from_secs(10);
 
 /// A consumer counts as in use for this long after its creation, an operation, or a pull request
@@ -254,10 +254,19 @@ impl ConsumerReplica {
             return;
         }
 
-        let new = cx.engine.consumer(id).filter(|entry| !entry.has_start());
+        let needs_read = |entry: &&ConsumerEntry| {
+            let is_new = !entry.has_start();
+            // A replica that has applied nothing since the consumer's creation may still have jobs
+            // that an earlier consumer has confirmed.
+            let may_repeat_jobs = cx.engine.stream(stream).is_some_and(|it| {
+                it.confirms_removals() && (is_new || it.state().last_time <= entry.created())
+            });
+            (is_new && is_strong(stream, cx.engine)) || (may_repeat_jobs && !has_waited)
+        };
+        let reader = cx.engine.consumer(id).filter(needs_read);
         if let Some((group, (name, created))) =
-            group.zip(new.map(|it| (it.name().to_owned(), it.created())))
-            && !Reads::may_start((group, stream), (&name, created), Some(self.id), cx)
+            group.zip(reader.map(|it| (it.name().to_owned(), it.created())))
+            && !Reads::may_start(group, (&name, created), Some(self.id), cx)
         {
             return;
         }

@@ -95,19 +95,15 @@ impl Reads {
         (!self.queues.is_empty()).then_some(self.due)
     }
 
-    /// Whether a new consumer may choose its start in the stream of the group `id`. If not, the
-    /// changes that are deferred for the stream return when it is worth asking again, and the
-    /// consumer's `own` group is checked.
+    /// Whether the stream of the group `id` has applied all that was committed before a consumer
+    /// was created. If not, the changes that are deferred for the stream return when it is worth
+    /// asking again, and the consumer's `own` group is checked.
     pub(crate) fn may_start(
-        (id, stream): (GroupId, StreamId),
+        id: GroupId,
         (name, created): (&str, Timestamp),
         own: Option<GroupId>,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        if !is_strong(stream, cx.engine) {
-            return true;
-        }
-
         let key = (id, name.to_owned(), created);
         match cx.work.reads.starts.get(&key) {
             Some((ticket, _)) if cx.groups.raft(id).is_some_and(|it| it.can_read(*ticket)) => true,

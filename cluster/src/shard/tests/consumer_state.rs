@@ -274,8 +274,10 @@ fn a_job_outside_a_narrowed_filter_goes_even_if_the_next_leader_must_remove_it()
     cluster.hand_over("S.c", other);
     cluster.add_consumer(json!({ "filter_subject": "s.b" }));
     cluster.kill(leader, false);
-    cluster.ask(other, &text(&job.reply), "+ACK").expect("a confirmation");
-    cluster.seconds(12);
+    let confirmations = cluster.subscribe(other, "confirmed");
+    cluster.publish(other, &text(&job.reply), "confirmed", "", "+ACK");
+    cluster.seconds(15);
+    assert_eq!(cluster.take(confirmations).len(), 1);
     cluster.start(leader);
     assert_eq!(cluster.content("S"), ["1"]);
 }

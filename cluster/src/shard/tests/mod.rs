@@ -2,6 +2,7 @@
 
 pub(crate) mod balancing;
 mod clocks;
+mod confirmed_jobs;
 mod consumer_state;
 mod consumers;
 mod deliveries;

@@ -92,8 +92,7 @@ impl Unsent {
     fn has_confirmation(&self) -> bool {
         let taken = self.proposed.saturating_sub(self.proposals.len() as u64);
         let mut waiting = self.effects.iter().rev().take_while(|(number, _)| *number > taken);
-        waiting
-            .any(|(_, it)| matches!(it, ConsumerEffect::Send { header, .. } if header.is_empty()))
+        waiting.any(|(_, it)| it.is_confirmation())
     }
 
     pub(crate) fn reply_when_committed(&mut self, response: PendingReply, out: &mut dyn Host) {
@@ -151,8 +150,7 @@ impl ConsumerEntry {
                     unsent.proposals.push(op);
                     continue;
                 }
-                // The confirmation of an acknowledgement.
-                ConsumerEffect::Send { ref header, .. } if header.is_empty() => true,
+                _ if effect.is_confirmation() => true,
                 ConsumerEffect::Deliver(_) | ConsumerEffect::Send { .. } => deliveries_wait,
                 _ => false,
             };
@@ -497,9 +495,8 @@ impl StreamEntry {
         })
     }
 
-    /// Whether a work queue may defer the removals that follow from a consumer's proposals. Until a
-    /// removal is committed, only the consumer records the acknowledgement durably, and it may be
-    /// deleted. So the removal for a confirmed one must not wait.
+    /// Whether a work queue may defer the removals that follow from a consumer's proposals. It may
+    /// not if a confirmation depends on one.
     pub fn removals_can_wait(&self, id: ConsumerId) -> bool {
         self.stream.config().retention == RetentionPolicy::WorkQueue
             && self.consumers.get(id).is_some_and(|entry| {

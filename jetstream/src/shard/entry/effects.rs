@@ -271,6 +271,13 @@ impl StreamEntry {
                     // Ignore the result: a client that has left needs no status.
                     cx.out.send(account, from, message);
                 }
+                ConsumerEffect::ConfirmRemoval { job, subject } => {
+                    if let Some(subject) = self.stream.hold_confirmation(job, subject, cx.now) {
+                        cx.out.send(account, from, Outgoing::plain(&subject, b""));
+                    } else {
+                        cx.schedule.arm(Asset::Stream(self.id), self.stream.own_deadline());
+                    }
+                }
                 // Not from the stream's client, which does not get its own messages: the consumer's
                 // stream may be the one that stores its dead letters.
                 ConsumerEffect::DeadLetter(letter) => {

@@ -564,6 +564,9 @@ impl Stream {
         if let Some(replica) = &mut self.replica {
             replica.finished_jobs.forget(sequence);
         }
+        if sequence <= self.position() {
+            self.confirm_removal(sequence);
+        }
     }
 
     /// Prepares for a committed purge, which must see the store as it was at that place in the log.

@@ -142,6 +142,18 @@ pub enum NotApplied {
     Busy,
 }
 
+/// Which kinds of consumers a replicated work queue has, according to its assignments.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum QueueReaders {
+    /// The assignments are from before the start, or this is no replicated work queue.
+    #[default]
+    Unknown,
+    /// Only workers, which share no subject: one acknowledgement finishes a job.
+    Workers,
+    /// A mirror or source too, which shares the workers' jobs.
+    Copies,
+}
+
 /// The state of a replica, as the cluster layer sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReplicaStatus {
@@ -156,6 +168,8 @@ pub struct ReplicaStatus {
     /// This server runs all consumers assigned to the stream, so it can tell which messages none of
     /// them needs.
     pub knows_consumers: bool,
+    /// The kinds of a work queue's consumers.
+    pub readers: QueueReaders,
     /// Too few replicas have disk space for a quorum, so the leader refuses messages.
     pub lacks_space: bool,
     /// What the store does with messages past `max_age`.
@@ -276,6 +290,7 @@ impl Stream {
             is_current: true,
             avoids_gets: false,
             knows_consumers: true,
+            readers: QueueReaders::Unknown,
             lacks_space: false,
             age_rule: AgeRule::Remove,
         };

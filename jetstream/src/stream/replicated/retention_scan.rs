@@ -68,7 +68,7 @@ impl Stream {
         }
     }
 
-    fn is_finished(&self, job: StreamSequence) -> bool {
+    pub(in crate::stream) fn is_finished(&self, job: StreamSequence) -> bool {
         self.replica.as_ref().is_some_and(|replica| replica.finished_jobs.0.contains(&job))
     }
 

@@ -26,11 +26,11 @@ use crate::shard::ClusterContext;
 use crate::shard::groups::GroupEvent;
 use apply::Progress;
 use bytes::Bytes;
-use jetstream::config::StorageType;
+use jetstream::config::{RetentionPolicy, StorageType};
 use jetstream::shard::{GroupId, Level, StreamEntry, StreamId, Target};
 use jetstream::store::age::AgeRule;
 use jetstream::store::limits::Limits;
-use jetstream::stream::{Change, ReplicaStatus, Stream};
+use jetstream::stream::{Change, QueueReaders, ReplicaStatus, Stream};
 use jetstream::types::StreamState;
 use power_loss::LossRecovery;
 use read_failure::ReadFailure;
@@ -423,6 +423,7 @@ impl StreamReplica {
             is_current,
             avoids_gets,
             knows_consumers,
+            readers: self.readers(stream, cx),
             lacks_space,
             age_rule,
         };
@@ -431,6 +432,24 @@ impl StreamReplica {
         cx.with_stream(self.stream, |it, cx| it.set_replica_status(replica_status, cx));
         if (is_consistent && !before.is_consistent) || (is_current && !before.is_current) {
             cx.changes.resume_deferred(&self.account, &self.name);
+        }
+    }
+
+    /// The kinds of consumers that are assigned to `stream`, if it is a work queue.
+    fn readers(&self, stream: &Stream, cx: &ClusterContext<'_>) -> QueueReaders {
+        if stream.config().retention != RetentionPolicy::WorkQueue {
+            return QueueReaders::Unknown;
+        }
+        let assignments = cx.meta.assignments();
+        let Some(assigned) = assignments.stream(&self.account, &self.name) else {
+            return QueueReaders::Unknown;
+        };
+        if assigned.consumers.values().any(|it| it.consumer.config.is_internal()) {
+            QueueReaders::Copies
+        } else if assignments.is_recovering() {
+            QueueReaders::Unknown
+        } else {
+            QueueReaders::Workers
         }
     }
 

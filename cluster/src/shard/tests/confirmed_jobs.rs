@@ -1,0 +1,94 @@
+//! A work queue's job whose acknowledgement was confirmed is not delivered again.
+
+use super::script::{SECOND, numbers, text};
+use super::test_cluster::TestCluster;
+use serde_json::json;
+use std::time::Duration;
+
+const MOMENT: Duration = Duration::from_millis(100);
+
+/// A queue of two jobs. Server 0 leads the stream, and server 1 the consumer.
+fn queue() -> TestCluster {
+    let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+    cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
+    cluster.make_leader("S", 0);
+    cluster.make_leader("S.c", 1);
+    cluster.fill(0..2);
+    cluster
+}
+
+/// The deletion overtook the acknowledgement at the stream's leader, or the next consumer read a
+/// replica that had not applied the removal.
+#[test]
+fn the_next_consumer_gets_no_confirmed_job_whichever_replica_lags() {
+    for (group, lagging, is_confirmed) in
+        [("C", 0, false), ("C", 2, true), ("S", 1, false), ("S", 2, true)]
+    {
+        let mut cluster = queue();
+        let ack = text(&cluster.fetch("c", 2)[1].reply);
+        let confirmations = cluster.subscribe(1, "confirmed");
+        cluster.drop_messages(&format!("$NRG.AE.{group}-"), Some(lagging));
+        // The second one finds the job acknowledged, and must wait all the same.
+        for kind in ["+ACK", "+TERM"] {
+            cluster.publish(1, &ack, "confirmed", "", kind);
+            cluster.run_for(MOMENT);
+            assert_eq!(
+                cluster.take(confirmations).len(),
+                usize::from(is_confirmed),
+                "{group} {lagging}"
+            );
+        }
+
+        cluster.api(1, "CONSUMER.DELETE.S.c", "");
+        let config = json!({ "durable_name": "c", "ack_policy": "explicit" });
+        for (call, body) in [
+            ("CREATE", json!({ "stream_name": "S", "config": config })),
+            ("LEADER.STEPDOWN", json!({ "placement": { "preferred": format!("s{lagging}") } })),
+        ] {
+            cluster.publish(
+                1,
+                &format!("$JS.API.CONSUMER.{call}.S.c"),
+                "reply",
+                "",
+                &body.to_string(),
+            );
+            cluster.run_for(3 * MOMENT);
+        }
+        let worker = cluster.pull_at(1, "c", "worker", json!({ "batch": 2 }));
+        cluster.run_for(MOMENT);
+        cluster.drop_nothing();
+        cluster.seconds(12);
+
+        let mut jobs = cluster.fetch("c", 2);
+        jobs.extend(cluster.take(worker));
+        let has = |payload: &str| jobs.iter().any(|job| text(&job.payload) == payload);
+        let is_confirmed = is_confirmed || !cluster.take(confirmations).is_empty();
+        assert!(has("0"), "{group} {lagging}");
+        assert!(!(is_confirmed && has("1")), "{group} {lagging}");
+    }
+}
+
+/// The stream's leader left the removal to a review whenever its assignments were in doubt.
+#[test]
+fn jobs_are_removed_and_confirmed_without_a_meta_leader() {
+    let mut cluster = queue();
+    cluster.mute(&["$NRG.AE._meta_", "$NRG.V._meta_"]);
+    cluster.seconds(25);
+    assert_eq!(cluster.consume("c", 2), numbers(0..2));
+}
+
+#[test]
+fn a_nak_is_confirmed_at_once_and_an_ack_also_by_a_purge() {
+    let mut cluster = queue();
+    let ack = text(&cluster.fetch("c", 1)[0].reply);
+    let confirmations = cluster.subscribe(1, "confirmed");
+    cluster.drop_messages("$NRG.AE.C-", Some(0));
+    for (kind, confirmed) in [("+WPI", 1), ("-NAK", 1), ("+ACK", 0)] {
+        cluster.publish(1, &ack, "confirmed", "", kind);
+        cluster.run_for(MOMENT);
+        assert_eq!(cluster.take(confirmations).len(), confirmed, "{kind}");
+    }
+    cluster.api(0, "STREAM.PURGE.S", "");
+    cluster.seconds(1);
+    assert_eq!(cluster.take(confirmations).len(), 1);
+}
