@@ -1,5 +1,6 @@
 //! Message deduplication: the ids of recently stored messages.
 
+use super::Stream;
 use super::id_log::{Entry, IdLog};
 use crate::headers;
 use crate::store::error::{StoreError, StoreResult};
@@ -9,8 +10,10 @@ use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
 use crate::util::meter::{Charge, Meter};
 use crate::util::time::Timestamp;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::borrow::Cow;
+use std::ops::Range;
 use std::time::Duration;
 
 /// Expired ids are cleared away no more often than this.
@@ -21,6 +24,8 @@ const MAX_EXPIRED_PER_TURN: usize = 4_000;
 const MAX_PLAIN_ID_BYTES: usize = 128;
 /// What an id is charged: about what a UUID takes with its record and its place in the index.
 const BYTES_PER_ID: u64 = 128;
+/// The ids that one call of [`Stream::removed_ids`] looks at. The result must fit into a header.
+const IDS_PER_PAGE: usize = 64;
 
 /// The ids of a window of time. As many are held as were stored within the window.
 #[derive(Debug, Default)]
@@ -205,6 +210,57 @@ impl Dedupe {
     /// How many ids are held.
     pub(super) fn len(&self) -> usize {
         self.ids.len()
+    }
+}
+
+/// The id of a removed message, as a catch-up carries it: the sequence, the time in nanoseconds, and
+/// what is kept of the id, with one character for each byte.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RemovedId(u64, i64, String);
+
+impl Stream {
+    /// The positions of all remembered ids, for [`Stream::removed_ids`].
+    pub fn id_positions(&self) -> Range<u64> {
+        self.dedupe.ids.positions()
+    }
+
+    /// Takes a bounded number of `positions`, and returns those of their ids that a copy of the
+    /// store up to `last` would lack.
+    pub fn removed_ids(
+        &mut self,
+        positions: &mut Range<u64>,
+        last: StreamSequence,
+    ) -> Vec<RemovedId> {
+        positions.start = positions.start.max(self.id_positions().start);
+        let mut removed = Vec::new();
+        // Ids are mostly in order, so one search covers a run of removed messages.
+        let mut gap = StreamSequence::ZERO..StreamSequence::ZERO;
+        for position in positions.by_ref().take(IDS_PER_PAGE) {
+            let Some((key, Entry { sequence, stored })) = self.dedupe.ids.at(position) else {
+                continue;
+            };
+            if !gap.contains(&sequence) {
+                gap = sequence..self.store.next_sequence_from(sequence).unwrap_or(last.next());
+            }
+            if sequence <= last && gap.contains(&sequence) {
+                let key = key.iter().copied().map(char::from).collect();
+                removed.push(RemovedId(sequence.get(), stored.nanos(), key));
+            }
+        }
+        removed
+    }
+
+    /// Remembers another replica's [`Stream::removed_ids`], unless later messages have used them.
+    pub fn import_ids(&mut self, ids: Vec<RemovedId>) {
+        for RemovedId(sequence, stored, key) in ids {
+            let sequence = StreamSequence::new(sequence);
+            let key: Result<Vec<u8>, _> = key.chars().map(u8::try_from).collect();
+            if let Ok(key) = key
+                && self.dedupe.ids.latest(&key).is_none_or(|known| known.sequence < sequence)
+            {
+                self.dedupe.insert(&key, sequence, Timestamp::from_nanos(stored));
+            }
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use crate::util::work_counter;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as Slot;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// Records in a page.
 const PAGE: u64 = 256;
@@ -113,6 +114,17 @@ impl IdLog {
     /// The number of entries, including those of repeated and forgotten ids.
     pub(super) fn entries(&self) -> u64 {
         self.records.end - self.records.first
+    }
+
+    /// The positions of all entries.
+    pub(super) fn positions(&self) -> Range<u64> {
+        self.records.first..self.records.end
+    }
+
+    /// The id and the entry at a position, unless the id has a later entry or is forgotten.
+    pub(super) fn at(&self, position: u64) -> Option<(&[u8], Entry)> {
+        let record = self.records.get(position)?;
+        (self.latest(&record.id) == Some(record.entry)).then_some((&*record.id, record.entry))
     }
 
     /// The latest entry of an id.

@@ -56,6 +56,7 @@ pub use apply::StorePosition;
 pub(crate) use check::last_sequence_of;
 pub use check::{Proposal, Refusal};
 pub use context::StreamContext;
+pub use dedupe::RemovedId;
 pub use direct_get::{DirectGet, GetRequest, Reading};
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use removal::{LARGE, PurgedStore};

@@ -6,8 +6,8 @@
 //! unless readers or a quorum wait for it.
 
 use super::streams::catchup::{
-    COMMIT_INDEX, MAX_BYTES_PER_TURN, MAX_REPAIR_BYTES_PER_TURN, OVERHEAD, SOURCE_POSITIONS,
-    SyncRequest, weight,
+    COMMIT_INDEX, MAX_BYTES_PER_TURN, MAX_REPAIR_BYTES_PER_TURN, OVERHEAD, REMOVED_IDS,
+    SOURCE_POSITIONS, SyncRequest, weight,
 };
 use super::streams::{StreamReplica, StreamReplicas, repair};
 use crate::entries::stream::StreamOp;
@@ -27,6 +27,7 @@ use jetstream::store::{Access, Lookup};
 use jetstream::stream::{ReplicatedMessage, StoreRules, Stream};
 use jetstream::types::StreamSequence;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// How long the leader waits for the next acknowledgement.
 const SILENT_FOR: Time = Time::from_secs(30);
@@ -52,6 +53,8 @@ struct CatchupSender {
     /// The replica understands entries for runs of deleted sequences.
     takes_ranges: bool,
     takes_headers: bool,
+    /// The positions of the ids that are still to be checked for [`REMOVED_IDS`].
+    ids: Range<u64>,
     /// The replica has asked this server for a repair, leader or not.
     is_repair: bool,
     /// Readers wait for the messages.
@@ -106,6 +109,7 @@ impl CatchupSenders {
 
         let stream = cx.engine.stream(replica.stream());
         let stored = stream.map(|stream| stream.position().min(stream.last_sequence()));
+        let ids = stream.filter(|_| request.removed_ids).map_or(0..0, Stream::id_positions);
         let applied = cx.groups.raft(group).map_or(0, |raft| raft.progress().1.0);
         // The replica asks again.
         if stored < Some(request.last_seq.into())
@@ -134,6 +138,7 @@ impl CatchupSenders {
             last: StreamSequence::new(request.last_seq),
             takes_ranges: request.delete_ranges,
             takes_headers: request.state_headers,
+            ids,
             is_repair,
             is_urgent: is_repair || request.urgent,
             in_flight: 0,
@@ -249,7 +254,8 @@ impl CatchupSenders {
                 }
 
                 let Some(stream) = cx.engine.replica(replica.stream()) else { break };
-                let (entry, bytes) = match served.next_entry(stream) {
+                let mut header = Vec::new();
+                let (entry, bytes) = match served.next_with_ids(stream, &mut header) {
                     Ok(weighed) => weighed,
                     Err(error) => {
                         let text =
@@ -262,7 +268,6 @@ impl CatchupSenders {
 
                 let size = bytes + OVERHEAD;
                 let reply = format!("{acks}.{size}");
-                let mut header = Vec::new();
                 if served.takes_headers && served.next > served.last {
                     let positions = serde_json::json!(stream.store().source_positions().export());
                     headers::append(&mut header, SOURCE_POSITIONS, &positions.to_string());
@@ -356,6 +361,33 @@ impl CatchupSender {
     /// Whether this server's replica may still be the source.
     fn may_use(&self, replica: &StreamReplica) -> bool {
         replica.leads() || self.is_repair
+    }
+
+    /// Like [`CatchupSender::next_entry`], but puts off the last entry until `header` gets the last
+    /// page of [`REMOVED_IDS`]. They come last because messages are removed during a catch-up too.
+    fn next_with_ids(
+        &mut self,
+        stream: &mut Stream,
+        header: &mut Vec<u8>,
+    ) -> Result<(Bytes, usize), StoreError> {
+        let carries_ids = !self.ids.is_empty()
+            && (self.next == self.last
+                || stream.store().next_sequence_from(self.next).is_none_or(|it| it > self.last));
+        if !carries_ids {
+            return self.next_entry(stream);
+        }
+
+        let ids = stream.removed_ids(&mut self.ids, self.last);
+        if !ids.is_empty() {
+            headers::append(header, REMOVED_IDS, &serde_json::json!(ids).to_string());
+        }
+        let (entry, bytes) = if self.ids.is_empty() {
+            self.next_entry(stream)?
+        } else {
+            // An empty page is sent too, or the replica would take a long search for a stall.
+            encode(&StreamOp::Gap { first: self.next.get(), count: 0 })?
+        };
+        Ok((entry, bytes + header.len()))
     }
 
     /// The next message, or the gap before it, with its [`weight`].

@@ -18,7 +18,7 @@ use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::{Purged, Response, Success};
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{Level, Shard, ShardEvent, StreamEntry, StreamId};
+use jetstream::shard::{GroupId, Level, Shard, ShardEvent, StreamEntry, StreamId};
 use jetstream::store;
 use jetstream::store::deletes::ReplicatedState;
 use jetstream::store::error::{StoreError, StoreResult};
@@ -129,6 +129,19 @@ pub(super) fn awaits_blocks(
     })
 }
 
+/// Whether a replica may lack the ids of messages up to `last`, and has a leader that can send them.
+fn can_fetch_ids(
+    group: GroupId,
+    stream: StreamId,
+    last: StreamSequence,
+    cx: &ClusterContext<'_>,
+) -> bool {
+    let lacks_ids = |it: &Stream| it.config().duplicate_window > 0 && it.last_sequence() < last;
+    let leader = cx.groups.raft(group).and_then(|raft| raft.leader());
+    cx.engine.stream(stream).is_some_and(lacks_ids)
+        && leader.is_some_and(|leader| leader != cx.own && cx.has_extensions(leader))
+}
+
 impl StreamReplica {
     /// Whether the next record can be applied.
     pub(in crate::shard::replica) fn can_apply(&self, engine: &Shard) -> bool {
@@ -211,7 +224,11 @@ impl StreamReplica {
 
         let stream = self.stream;
         let progress = &mut self.progress;
-        if let Some(state) = progress.snapshot.take() {
+        if let Some(mut state) = progress.snapshot.take() {
+            if can_fetch_ids(self.id, stream, state.last, cx) {
+                // They come with a catch-up, so an empty stream must leave a sequence to fetch.
+                state.first = state.first.min(state.last);
+            }
             let followed = progress.followed.take().map(Poll::Ready);
             let followed = followed
                 .or_else(|| cx.with_stream(stream, |it, cx| it.follow_snapshot(&state, cx)));

@@ -57,6 +57,9 @@ pub(crate) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
 /// the messages that entries up to there have replaced, so the replica must not be read before it
 /// has applied those.
 pub(crate) const COMMIT_INDEX: &str = "Nats-Commit-Index";
+/// The header with the ids of removed messages that are still in the duplicate window, as JSON. The
+/// last entry has the last page of them, and gaps of no length before it have the others.
+pub(crate) const REMOVED_IDS: &str = "Nats-Removed-Ids";
 
 /// The bytes that an entry counts with in turns, windows, the rate and what is unsynced. A large
 /// message travels compressed, but is read and stored whole.
@@ -130,6 +133,9 @@ pub(crate) struct SyncRequest {
     /// Our extension: the replica asks for [`SOURCE_POSITIONS`] and [`COMMIT_INDEX`].
     #[serde(default)]
     pub state_headers: bool,
+    /// Our extension: the replica asks for [`REMOVED_IDS`].
+    #[serde(default)]
+    pub removed_ids: bool,
     /// Our extension: readers wait for these messages, so no rate applies.
     #[serde(default)]
     pub urgent: bool,
@@ -201,6 +207,7 @@ impl StreamReplica {
             min_applied: raft.log_start().index.0,
             group: String::new(),
             state_headers: true,
+            removed_ids: catch_up.repair.is_none(),
             urgent: is_urgent,
         };
 
@@ -367,7 +374,7 @@ impl StreamReplica {
             };
             let Some(replica) = cx.engine.replica(self.stream) else { return };
             catch_up.bytes = catch_up.bytes.saturating_sub(payload.len() + OVERHEAD);
-            left = left.saturating_sub(size);
+            left = left.saturating_sub(size + header.len());
 
             let stored = match op {
                 _ if payload.is_empty() => {
@@ -386,6 +393,11 @@ impl StreamReplica {
                 }
             };
 
+            if let Some(ids) = headers::value(&header, REMOVED_IDS)
+                .and_then(|json| serde_json::from_slice(json).ok())
+            {
+                replica.import_ids(ids);
+            }
             if let Some(commit) = headers::value(&header, COMMIT_INDEX)
                 .and_then(|text| serde_json::from_slice(text).ok())
             {
@@ -597,5 +609,30 @@ mod tests {
         assert!(cluster.health_problem(away).is_some() && cluster.common_content("S").is_err());
         cluster.disk(away).set_capacity(None);
         assert_eq!(cluster.extent("S"), [13, 1, 13]);
+    }
+
+    /// A publish that was repeated after a scale-up and a step-down was stored again.
+    #[test]
+    fn a_catch_up_brings_the_ids_of_removed_messages() {
+        // Several pages, in which the longer ids are digests.
+        let headers: Vec<String> =
+            (1..=150).map(|n| format!("Nats-Msg-Id: {}", "é".repeat(n))).collect();
+        let messages: Vec<_> = headers.iter().map(|it| ("s.a", it.as_str(), "")).collect();
+        for (storage, keep) in [("file", 0_u64), ("file", 100), ("memory", 0)] {
+            let config =
+                json!({ "num_replicas": 1, "storage": storage, "duplicate_window": 600 * SECOND });
+            let mut cluster = TestCluster::with_stream(config);
+            let first = cluster.leader("S");
+            cluster.send_all(&messages);
+            cluster.call_ok("STREAM.PURGE.S", json!({ "keep": keep }));
+            cluster.update("S", json!({ "num_replicas": 3 }));
+            cluster.settled("S");
+            assert_eq!(cluster.extent("S"), [keep, 151 - keep, 150]);
+
+            cluster.make_leader("S", (first + 1) % 3);
+            let acks = cluster.send_all(&messages);
+            let duplicates = acks.iter().filter(|ack| ack["duplicate"] == true).count();
+            assert_eq!(duplicates, 150, "{storage}, {keep} kept");
+        }
     }
 }
