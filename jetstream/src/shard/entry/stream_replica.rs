@@ -567,4 +567,39 @@ mod tests {
             assert_eq!(state.messages, 2, "change {number}");
         }
     }
+
+    /// A schedule that fired during a scale-down never fired again.
+    #[test]
+    fn a_former_replica_publishes_the_timed_messages_that_no_log_has_committed() {
+        let timers = [
+            (
+                r#""allow_msg_schedules":true"#,
+                "Nats-Schedule: @every 1s\r\nNats-Schedule-Target: b",
+            ),
+            (r#""allow_msg_ttl":true,"subject_delete_marker_ttl":1000000000"#, "Nats-TTL: 1s"),
+        ];
+        for (config, lines) in timers {
+            for storage in ["file", "memory"] {
+                let mut bench = Bench::new();
+                bench.create("S", &format!(r#","subjects":["a","b"],"storage":"{storage}","allow_rollup_hdrs":true,{config}"#));
+                bench.request_in("$G", "a", &format!("NATS/1.0\r\n{lines}\r\n\r\n"), "");
+                let id = bench.engine.hosted("$G", "S").expect("the stream");
+                let last =
+                    |bench: &Bench| bench.engine.stream(id).expect("it runs").last_sequence().get();
+
+                let Bench { engine, world, now, .. } = &mut bench;
+                engine
+                    .with_stream(id, *now, world, StreamEntry::replicate_stream)
+                    .expect("it runs")
+                    .expect("synced");
+                bench.after(2);
+                assert_eq!(last(&bench), 1, "{storage}: {lines}");
+
+                let Bench { engine, world, now, .. } = &mut bench;
+                engine.with_stream(id, *now, world, StreamEntry::release_replica).expect("it runs");
+                (0..3).for_each(|_| bench.after(1));
+                assert!(last(&bench) > 1, "{storage}: {lines}");
+            }
+        }
+    }
 }

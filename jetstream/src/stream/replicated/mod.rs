@@ -221,7 +221,15 @@ impl Stream {
     pub fn stand_alone(&mut self) {
         self.replica = None;
         self.store.set_replicated(false);
+        self.take_over_timers();
+    }
+
+    /// Has the store ask again for the removals, markers and scheduled messages that are due. It
+    /// asks only once, and a follower drops those, as does the end of a leadership or a log.
+    fn take_over_timers(&mut self) {
         self.choose_expiry();
+        self.internal.clear();
+        self.store.reset_proposals();
     }
 
     /// With strong reads, messages expire through the log: by its own clock, a replica would show a
@@ -258,10 +266,7 @@ impl Stream {
             let charge = self.context.overhead.proposed(&self.config).charge(0);
             replica.leader = Some(Box::new(Leader::new(latest, limits, charge)));
 
-            self.choose_expiry();
-            // The store asks for these again.
-            self.internal.clear();
-            self.store.reset_proposals();
+            self.take_over_timers();
             self.start_sourcing(now);
             self.resume_fast();
         } else {
