@@ -342,7 +342,9 @@ impl StreamBuilder {
             }
             Some(Err(_)) | None => MessageTtl::Unset,
         };
-        if ttl.expiry(*timestamp).is_some_and(|expiry| expiry < now) {
+        // Only the running stream can leave a delete marker for an expired message.
+        let leaves_markers = plan.config.subject_delete_marker_ttl > 0;
+        if !leaves_markers && ttl.expiry(*timestamp).is_some_and(|expiry| expiry < now) {
             // Its sequence becomes part of the next gap.
             return Ok(());
         }
@@ -584,6 +586,24 @@ mod tests {
             let info = bench.api("CONSUMER.INFO.S.c", "");
             assert_eq!([&info["num_ack_pending"], &info["num_redelivered"]], [2, 2], "{storage}");
             assert_eq!(info["ack_floor"]["stream_seq"], 6, "{storage}");
+        }
+    }
+
+    #[test]
+    fn a_message_that_has_expired_in_a_backup_leaves_its_marker() {
+        let config = r#","allow_msg_ttl":true,"allow_rollup_hdrs":true,"max_msgs_per_subject":1,"subject_delete_marker_ttl":600000000000"#;
+        for mut bench in [Bench::new(), Bench::with_archives(Arc::new(SimDisk::new(1)))] {
+            bench.create("S", config);
+            bench.request_in("$G", "S", "NATS/1.0\r\nNats-TTL: 30s\r\n\r\n", "x");
+            let (_, archive) = bench.snapshot("S", "");
+            bench.api("STREAM.DELETE.S", "");
+            bench.after(60);
+
+            let request = format!(r#"{{"config":{{"name":"S"{config}}}}}"#);
+            assert_eq!(code(&bench.restore("S", &request, &archive)), 0);
+            (0..3).for_each(|_| bench.after(1));
+            let info = bench.api("STREAM.INFO.S", "");
+            assert_eq!([&info["state"]["messages"], &info["state"]["first_seq"]], [1, 2], "{info}");
         }
     }
 }
