@@ -142,6 +142,18 @@ pub enum NotApplied {
     Busy,
 }
 
+/// Which kinds of consumers a replicated work queue has, according to its assignments.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum QueueReaders {
+    /// The assignments are from before the start, or this is no replicated work queue.
+    #[default]
+    Unknown,
+    /// Only workers, which share no subject: one acknowledgement finishes a job.
+    Workers,
+    /// A mirror or source too, which shares the workers' jobs.
+    Copies,
+}
+
 /// The state of a replica, as the cluster layer sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReplicaStatus {
@@ -156,6 +168,8 @@ pub struct ReplicaStatus {
     /// This server runs all consumers assigned to the stream, so it can tell which messages none of
     /// them needs.
     pub knows_consumers: bool,
+    /// The kinds of a work queue's consumers.
+    pub readers: QueueReaders,
     /// Too few replicas have disk space for a quorum, so the leader refuses messages.
     pub lacks_space: bool,
     /// What the store does with messages past `max_age`.
@@ -207,7 +221,15 @@ impl Stream {
     pub fn stand_alone(&mut self) {
         self.replica = None;
         self.store.set_replicated(false);
+        self.take_over_timers();
+    }
+
+    /// Has the store ask again for the removals, markers and scheduled messages that are due. It
+    /// asks only once, and a follower drops those, as does the end of a leadership or a log.
+    fn take_over_timers(&mut self) {
         self.choose_expiry();
+        self.internal.clear();
+        self.store.reset_proposals();
     }
 
     /// With strong reads, messages expire through the log: by its own clock, a replica would show a
@@ -244,10 +266,7 @@ impl Stream {
             let charge = self.context.overhead.proposed(&self.config).charge(0);
             replica.leader = Some(Box::new(Leader::new(latest, limits, charge)));
 
-            self.choose_expiry();
-            // The store asks for these again.
-            self.internal.clear();
-            self.store.reset_proposals();
+            self.take_over_timers();
             self.start_sourcing(now);
             self.resume_fast();
         } else {
@@ -276,6 +295,7 @@ impl Stream {
             is_current: true,
             avoids_gets: false,
             knows_consumers: true,
+            readers: QueueReaders::Unknown,
             lacks_space: false,
             age_rule: AgeRule::Remove,
         };
