@@ -219,6 +219,8 @@ pub struct Consumer {
     reading: Reading,
     confirmations: Confirmations,
     effects: VecDeque<ConsumerEffect>,
+    /// A former leader may have pinned a client, and this one has not decided anything else.
+    inherits_pin: bool,
     closed: bool,
     /// See [`Consumer::set_moved`].
     has_moved: bool,
@@ -251,8 +253,6 @@ struct Pull {
     /// When waiting requests were last checked for expiry.
     last_checked: Timestamp,
     pin: Option<Box<priority::Pin>>,
-    /// A former leader may have pinned a client, and this one has not decided anything else.
-    inherits_pin: bool,
 }
 
 impl Consumer {
@@ -275,7 +275,6 @@ impl Consumer {
                 last_used: turn.now,
                 last_checked: turn.now,
                 pin: None,
-                inherits_pin: new.recovering && new.stream_is_replicated,
             })
         };
 
@@ -309,6 +308,7 @@ impl Consumer {
             reading: Reading::Quick,
             confirmations: Confirmations::default(),
             effects: VecDeque::new(),
+            inherits_pin: new.recovering && new.stream_is_replicated,
             closed: false,
             has_moved: false,
             committed: None,

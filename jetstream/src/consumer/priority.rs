@@ -163,7 +163,7 @@ impl Consumer {
         if request.group.is_empty() {
             return;
         }
-        pull.inherits_pin = false;
+        self.inherits_pin = false;
         request.id.clone_from(&id);
         let group = request.group.clone();
         let deadline = Some(now.saturating_add(timeout));
@@ -179,11 +179,11 @@ impl Consumer {
         let deadline = Some(now.saturating_add(self.priority_timeout()));
         let Mode::Pull(pull) = &mut self.mode else { return };
         let id = headers::value(header, PIN_ID).unwrap_or(request.id.as_bytes());
-        if pull.inherits_pin && id.len() == PIN_ID_LEN && id.iter().all(u8::is_ascii_alphanumeric) {
+        if self.inherits_pin && id.len() == PIN_ID_LEN && id.iter().all(u8::is_ascii_alphanumeric) {
             let id = String::from_utf8_lossy(id).into_owned();
             pull.pin =
                 Some(Box::new(Pin { id, group: request.group.clone(), since: now, deadline }));
-            pull.inherits_pin = false;
+            self.inherits_pin = false;
         }
     }
 
@@ -238,7 +238,7 @@ impl Consumer {
     pub fn unpin(&mut self, group: &str, now: Timestamp) {
         if let Mode::Pull(pull) = &mut self.mode {
             pull.pin = None;
-            pull.inherits_pin = false;
+            self.inherits_pin = false;
             self.advise_unpinned(group.to_owned(), "admin", now);
         }
     }

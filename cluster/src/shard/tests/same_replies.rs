@@ -75,9 +75,10 @@ const REQUESTS: &str = r#"
 10038 CONSUMER.DELETE.S.c nonsense
 0 CONSUMER.DELETE.S.c { }
 10014 CONSUMER.DELETE.S.c
-0 CONSUMER.CREATE.S.w {"stream_name":"S","config":{"durable_name":"w","ack_policy":"explicit","metadata":{"dead_letter_subject":"dead.w"}}}
-10069 STREAM.UPDATE.S {"name":"S","subjects":["s","dead.*"],"num_replicas":COPIES}
-0 STREAM.UPDATE.S {"name":"S","subjects":["s","dead.other"],"num_replicas":COPIES}
+0 STREAM.CREATE.L {"name":"L","num_replicas":COPIES}
+0 CONSUMER.CREATE.L.w {"stream_name":"L","config":{"durable_name":"w","ack_policy":"explicit","metadata":{"dead_letter_subject":"dead.w"}}}
+10069 STREAM.UPDATE.L {"name":"L","subjects":["dead.*"],"num_replicas":COPIES}
+0 STREAM.UPDATE.L {"name":"L","subjects":["dead.other"],"num_replicas":COPIES}
 10038 STREAM.DELETE.S {"a":1}
 0 STREAM.DELETE.S { }
 10059 STREAM.DELETE.S

@@ -344,7 +344,8 @@ fn a_single_server_leaves_replicas_alone_while_it_has_the_state_of_a_cluster() {
         reconfigure(disk, &json!({"num_replicas": 3, "max_msgs": 1}));
         disk.create_dir_all(&meta_log).expect("room");
     });
-    assert_eq!(code(&server.api("STREAM.PURGE.TEST", "")), 10194);
+    let reason = server.api("STREAM.LIST", "")["offline"]["TEST"].to_string();
+    assert!(reason.contains("it is a replica"), "{reason}");
     assert!(server.engine.check_health("", "", "").is_err());
     assert_eq!(server.messages("OWN"), 3);
 
