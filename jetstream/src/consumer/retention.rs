@@ -10,6 +10,11 @@ impl Consumer {
         self.retention = retention;
     }
 
+    /// The last sequence that the consumer has delivered or skipped.
+    pub(crate) fn last_passed(&self) -> StreamSequence {
+        self.progress.delivered().stream
+    }
+
     /// Whether a message of this subject is still needed here.
     pub fn needs(&self, sequence: StreamSequence, subject: &[u8]) -> bool {
         if !self.filter.matches(subject) {

@@ -370,6 +370,28 @@ mod tests {
     }
 
     #[test]
+    fn an_interest_stream_that_is_restored_without_consumers_keeps_its_messages_for_them() {
+        for replicas in [1, 3] {
+            let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+            cluster.fill(0..4);
+            let (mut backup, chunks) = back_up(&mut cluster);
+            cluster.api(0, "STREAM.DELETE.S", "");
+
+            backup["config"]["retention"] = json!("interest");
+            assert_eq!(error_code(&restore(&mut cluster, &backup["config"], &chunks)), 0);
+            cluster.seconds(3);
+            cluster.restart_all(true);
+            assert_eq!(cluster.content("S"), numbers(0..4), "R{replicas}");
+
+            cluster.add_consumer(json!({}));
+            assert_eq!(cluster.consume("c", 2), numbers(0..2));
+            assert_eq!(cluster.content("S"), numbers(2..4), "R{replicas}");
+            cluster.api(0, "CONSUMER.DELETE.S.c", "");
+            assert_eq!(cluster.content("S"), numbers(0..0), "R{replicas}");
+        }
+    }
+
+    #[test]
     fn a_backup_is_restored_to_all_replicas_with_its_consumers() {
         for (storage, replicas) in [("file", 3), ("memory", 3), ("file", 1)] {
             let mut cluster =

@@ -21,6 +21,7 @@ use crate::shard::assets::offline::{Listed, MixedPage};
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::consumer_set::Handover;
 use crate::shard::entry::consumers::{ConsumerPlan, not_created};
+use crate::shard::entry::kept;
 use crate::shard::entry::store_jobs::Cost;
 use crate::shard::recovery::files::has_files;
 use crate::shard::scheduler::dispatch::resume_first;
@@ -304,6 +305,9 @@ fn end_reset(
         let cluster = it.cluster.clone();
         it.consumer.with_count(counted, |it| it.reply_to_reset(turn, header, payload, cluster))
     });
+    if matches!(response, Some((_, true))) {
+        kept::record_skip(entry, id, cx);
+    }
     let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
 
     // A mirror does not ask for the identity, but must learn of a restore.

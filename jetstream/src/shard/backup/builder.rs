@@ -22,6 +22,7 @@ use crate::disk::remove_dir_if_exists;
 use crate::quote::quote;
 use crate::shard::accounts::usage::Claim;
 use crate::shard::assets::offline::StoredConsumer;
+use crate::shard::entry::kept;
 use crate::shard::recovery::files::{Files, open_consumer};
 use crate::store::error::StoreResult;
 use crate::store::file::FileStore;
@@ -92,6 +93,8 @@ pub(super) struct Contents {
     /// When the stream of the backup was created, if the backup says so; else when it was read.
     pub created: DateTime,
     pub restore_point: RestorePoint,
+    /// The last message that may look unneeded although nobody has acknowledged it.
+    pub kept_through: StreamSequence,
     /// The stream has another configuration than it had before.
     pub is_updated: bool,
     pub consumers: Vec<StoredConsumer>,
@@ -148,6 +151,8 @@ pub(super) struct StreamBuilder {
     consumers_in_memory: Vec<ConsumerStore>,
     /// Consumers whose states wait for the messages; see [`MAX_UNCHECKED_ENTRIES`].
     unchecked: Vec<(ConsumerMeta, ConsumerState)>,
+    /// The position of the furthest consumer.
+    delivered: StreamSequence,
 }
 
 impl StreamBuilder {
@@ -231,6 +236,7 @@ impl StreamBuilder {
             consumers: Vec::new(),
             consumers_in_memory: Vec::new(),
             unchecked: Vec::new(),
+            delivered: StreamSequence::ZERO,
         })
     }
 
@@ -281,6 +287,7 @@ impl StreamBuilder {
         let opened = open_consumer(&self.directory, plan.config.storage, &name, created, config);
         let mut store = opened.map_err(|error| not_added(&name, error))?;
 
+        self.delivered = self.delivered.max(state.delivered.stream);
         let not_set =
             |error| failed(format!("failed to set consumer {} state: {error}", quote(&name)));
         store.force_update(state, now).map_err(not_set)?;
@@ -423,11 +430,20 @@ impl StreamBuilder {
         let restore_point =
             RestorePoint::of_store(self.filled.store(), former, now).map_err(failed)?;
 
+        let state = self.filled.store().fast_state();
+        let kept_through = match plan.config.retention {
+            RetentionPolicy::Limits => StreamSequence::ZERO,
+            RetentionPolicy::Interest => state.last_seq,
+            RetentionPolicy::WorkQueue => self.delivered,
+        };
+
         let memory = match self.filled {
             Filled::Files(mut store) => {
                 store.sync().map_err(failed)?;
                 store.stop(now).map_err(failed)?;
                 plan.files.save_restore_point(&plan.dir, &restore_point).map_err(failed)?;
+                kept::save_restored(plan.files.disk(), &plan.dir, state.first_seq, kept_through)
+                    .map_err(failed)?;
                 None
             }
             Filled::Memory(store) => Some(*store),
@@ -438,6 +454,7 @@ impl StreamBuilder {
         let contents = Contents {
             created,
             restore_point,
+            kept_through,
             is_updated,
             consumers,
             consumers_in_memory,

@@ -523,6 +523,7 @@ impl Shard {
         let Contents {
             created,
             restore_point,
+            kept_through,
             is_updated,
             consumers,
             consumers_in_memory,
@@ -557,6 +558,7 @@ impl Shard {
         let new = NewStream { account, config: config.clone(), created, is_replica: false };
         let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
             entry.stream.set_restore_point(restore_point);
+            entry.sync.kept.through = kept_through;
             entry.stream.advise(Action::Create, now);
             entry.suspend(cx);
         });

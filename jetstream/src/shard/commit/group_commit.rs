@@ -12,8 +12,8 @@ use crate::config::{PersistMode, StorageType};
 use crate::disk::DiskJob;
 use crate::guarantees::Commit;
 use crate::shard::assets::staging::FileStaging;
+use crate::shard::entry::kept::KeptMessages;
 use crate::shard::entry::store_jobs::{Cost, Moment};
-use crate::shard::entry::volatile::VolatileMarker;
 use crate::shard::scheduler::job::Job;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{AssetId, ConsumerId, ShardContext, StreamEntry, StreamId};
@@ -51,7 +51,7 @@ pub(crate) struct SyncState {
     /// When what was acknowledged without a sync gets one.
     late_at: Option<Timestamp>,
     reservation: Reservation,
-    pub(crate) volatile: VolatileMarker,
+    pub(crate) kept: KeptMessages,
     /// Sequences beyond the stream's end that its recovered consumers had delivered.
     lost_deliveries: Vec<StreamSequence>,
     pub(crate) deferred_writes: DeferredWrites,
@@ -459,7 +459,8 @@ impl StreamEntry {
 
     /// Starts writing a consumer's state, if that is due.
     pub(crate) fn write_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
-        if let Some(entry) = self.consumers.get_mut(id)
+        if !self.sync.kept.delays(id)
+            && let Some(entry) = self.consumers.get_mut(id)
             && let is_awaited = entry.consumer.store().is_hurried()
             && let Some(disk) = entry.consumer.start_write(cx.now)
         {

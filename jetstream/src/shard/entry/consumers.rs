@@ -4,10 +4,10 @@
 //! changes no other.
 
 use super::effects::Listeners;
-use super::volatile;
+use super::kept;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
-use crate::config::{ConsumerConfig, RetentionPolicy};
+use crate::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
 use crate::consumer::config::admission;
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::state::ConsumerState;
@@ -109,6 +109,11 @@ impl StreamEntry {
             change(&mut entry.consumer, turn).map(|()| old)
         });
         let old = changed.ok_or(ErrorKind::ConsumerDoesNotExist)??;
+
+        let new = self.consumers.get(id).map(|entry| entry.consumer.config());
+        if new.is_some_and(|new| !old.filters().eq(new.filters())) {
+            kept::record_skip(self, id, cx);
+        }
 
         // Another consumer may take over the subjects that this one has given up.
         self.flush_deferred(cx);
@@ -350,7 +355,10 @@ impl StreamEntry {
         self.set_consumer_offline(&name, None, cx);
         // A stream that is starting checks this when it begins.
         if !self.is_starting() {
-            volatile::check(self, cx);
+            if config.deliver_policy != DeliverPolicy::All && !config.direct {
+                kept::record_skip(self, id, cx);
+            }
+            kept::check(self, cx);
         }
         id
     }
@@ -431,7 +439,7 @@ impl StreamEntry {
                 self.release_from(needed_from, cx);
             }
         }
-        volatile::check(self, cx);
+        kept::check(self, cx);
         deleted
     }
 

@@ -6,6 +6,7 @@ pub(crate) mod closing;
 pub(crate) mod consumer_replica;
 pub(crate) mod consumers;
 mod effects;
+pub(crate) mod kept;
 mod notifications;
 mod readers;
 pub(crate) mod retention;
@@ -13,7 +14,6 @@ pub(crate) mod slow_read;
 mod state_writes;
 pub(crate) mod store_jobs;
 pub(super) mod stream_replica;
-pub(crate) mod volatile;
 
 use super::accounts::account::Account;
 use super::api::info::InfoOptions;
@@ -414,7 +414,7 @@ impl StreamEntry {
                 entry.release_from(StreamSequence::ZERO, cx);
             }
         });
-        volatile::check(self, cx);
+        kept::check(self, cx);
         stored.map_err(|error| ErrorKind::StreamUpdate.with(error))
     }
 }

@@ -5,8 +5,8 @@
 //! Invariant: a message goes only while no consumer needs it, and a work queue keeps what matches
 //! no consumer.
 
+use super::kept;
 use super::store_jobs::Cost;
-use super::volatile;
 use crate::config::RetentionPolicy;
 use crate::consumer::Acknowledged;
 use crate::consumer::index::filters as filters_of;
@@ -34,8 +34,8 @@ pub(crate) enum Release {
     Unwanted,
     /// No messages, but a job.
     Preparation(Preparation),
-    /// No messages, but the job of [`volatile::update`].
-    VolatileMarker,
+    /// No messages, but the job of [`kept::update`].
+    KeptMessages,
 }
 
 impl Release {
@@ -120,9 +120,10 @@ impl Range {
     }
 }
 
-/// The first message whose subject matches none of the filters.
+/// The first message from `start` on whose subject matches none of the filters.
 fn first_unwanted(
     store: &mut dyn Store,
+    start: StreamSequence,
     filters: &[String],
 ) -> StoreResult<Option<StreamSequence>> {
     let mut wanted = SimpleSublist::new();
@@ -134,8 +135,10 @@ fn first_unwanted(
     for (subject, _) in store.subjects_totals(b">")? {
         if !wanted.has_interest(&subject) {
             let filter = SubjectFilter::new(&subject);
-            let own = store.filtered_state(StreamSequence::ZERO, &filter)?.first;
-            first = Some(first.map_or(own, |first| own.min(first)));
+            let own = store.filtered_state(start, &filter)?.first;
+            if !own.is_zero() {
+                first = Some(first.map_or(own, |first| own.min(first)));
+            }
         }
     }
     Ok(first)
@@ -163,6 +166,7 @@ impl StreamEntry {
         if stream.config().retention == RetentionPolicy::Interest {
             let last = stream.last_sequence();
             if stream.is_replicated() {
+                stream.give_up_restored();
                 return stream.request_review(first, last);
             }
             self.release_acked(first, last, cx);
@@ -175,13 +179,8 @@ impl StreamEntry {
         if !self.stream.removes_acknowledged() || self.stream.is_replicated() {
             return;
         }
-        let lacks_consumers = volatile::recover(self, cx);
-        if lacks_consumers {
-            return;
-        }
 
-        let stream = &self.stream;
-        let is_interest = stream.config().retention == RetentionPolicy::Interest;
+        let is_interest = self.stream.config().retention == RetentionPolicy::Interest;
         let searches = is_interest && self.is_large();
         // A consumer needs every message that it takes and has not delivered yet.
         let states = self
@@ -189,17 +188,15 @@ impl StreamEntry {
             .values()
             .filter_map(|c| c.consumer.committed_state().or(c.consumer.store().state().ok()));
         let delivered = states.map(|state| state.delivered.stream.max(state.ack_floor.stream));
-        let delivered = delivered.max().unwrap_or_default().min(stream.last_sequence());
-        let last = if is_interest && !searches { stream.last_sequence() } else { delivered };
+        let delivered = delivered.max().unwrap_or_default();
+        kept::recover(self, delivered, cx);
 
-        let range = Range {
-            first: StreamSequence::ZERO,
-            last,
-            keeps_unwanted: !is_interest,
-            prepared: None,
-        };
+        let first = self.sync.kept.through.next();
+        let end = self.stream.last_sequence();
+        let last = if is_interest && !searches { end } else { delivered.min(end) };
+        let range = Range { first, last, keeps_unwanted: !is_interest, prepared: None };
         self.release_range(range, cx);
-        if searches {
+        if searches && first <= end {
             self.queue.push_release(Release::Unwanted, cx.backlog, cx.ready);
         }
     }
@@ -233,12 +230,13 @@ impl StreamEntry {
                 let load = move |store: &mut dyn Store| store.prefetch(&Access::Remove(sequence));
                 store.spawn(Cost::Waits, load, cx, |_, (), _| {});
             }
-            Release::VolatileMarker => volatile::update(store, cx),
+            Release::KeptMessages => kept::update(store, cx),
             Release::Unwanted => {
                 let configs = store.entry().consumers.configs().map(|(_, config)| config);
                 let filters: Vec<String> =
                     configs.flat_map(filters_of).map(str::to_owned).collect();
-                let search = move |store: &mut dyn Store| first_unwanted(store, &filters);
+                let start = store.entry().sync.kept.through.next();
+                let search = move |store: &mut dyn Store| first_unwanted(store, start, &filters);
                 store.spawn(cost, search, cx, move |entry, found, cx| match found {
                     Ok(None) => {}
                     Ok(Some(first)) => entry.release_from(first, cx),

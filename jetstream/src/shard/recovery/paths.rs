@@ -61,15 +61,15 @@ pub(crate) fn restore_point(stream: &Path) -> PathBuf {
     stream.join("restored.db")
 }
 
-/// The file that says that a stream keeps messages for a durable consumer in memory.
-pub(crate) fn volatile_marker(stream: &Path) -> PathBuf {
-    stream.join("volatile.db")
+/// The file that says which messages a start must not remove.
+pub(crate) fn kept_messages(stream: &Path) -> PathBuf {
+    stream.join("kept.db")
 }
 
 /// Whether a server gives this name to an entry of a stream's directory.
 pub(crate) fn is_entry_of_stream(name: &str) -> bool {
     let files = ["meta.inf", "meta.sum", "meta.key", "last-log", "_test_"];
-    let records = ["sources.db", "lost.db", "restored.db", "reserved.db", "volatile.db"];
+    let records = ["sources.db", "lost.db", "restored.db", "reserved.db", "kept.db"];
     let dirs = ["msgs", "__msgs__", "__new_msgs__", "obs", "obs.bad", "batches"];
     let name = name.trim_end_matches(".tmp");
     files.contains(&name) || records.contains(&name) || dirs.contains(&name)

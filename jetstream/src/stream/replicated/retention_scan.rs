@@ -72,6 +72,24 @@ impl Stream {
         self.replica.as_ref().is_some_and(|replica| replica.finished_jobs.0.contains(&job))
     }
 
+    /// Whether this is an interest stream with messages of a backup, whose consumers may be
+    /// created later.
+    pub(crate) fn keeps_restored(&self) -> bool {
+        let state = self.store.fast_state();
+        self.config.retention == RetentionPolicy::Interest
+            && state.messages > 0
+            && self.is_from_backup(state.first_time)
+            && self.replica.as_ref().is_none_or(|replica| !replica.has_given_up_restored)
+    }
+
+    /// Lets reviews remove restored messages that no consumer takes, after a requested change of
+    /// interest. A change of leader alone removes none.
+    pub(crate) fn give_up_restored(&mut self) {
+        if let Some(replica) = &mut self.replica {
+            replica.has_given_up_restored = true;
+        }
+    }
+
     /// Adds the sequences from `first` to `last` to the next review.
     pub fn request_review(&mut self, first: StreamSequence, last: StreamSequence) {
         if self.removes_acknowledged()
@@ -114,7 +132,8 @@ impl Stream {
 
         let leads = self.leads();
         let is_interest = self.config.retention == RetentionPolicy::Interest;
-        if leads && is_interest && !has_consumers && last <= self.last_sequence {
+        let keeps_restored = self.keeps_restored();
+        if leads && is_interest && !has_consumers && !keeps_restored && last <= self.last_sequence {
             if self.store.fast_state().messages > 0 {
                 self.propose_purge();
             }
@@ -151,10 +170,12 @@ impl Stream {
             }
             let Demand { is_taken, is_needed, cost } = demand(next, message.subject());
             spent += cost;
-            // A work queue keeps what no consumer takes yet.
-            if leads && !is_needed && (is_interest || is_taken || self.is_finished(next)) {
+            // Jobs and restored messages stay while no consumer takes them yet.
+            let is_restored = keeps_restored && self.is_from_backup(message.timestamp());
+            let is_unwanted = is_interest && !is_taken && !is_restored;
+            if leads && !is_needed && (is_unwanted || is_taken || self.is_finished(next)) {
                 self.propose_removal(next);
-            } else if !leads && is_interest && !is_taken {
+            } else if !leads && is_unwanted {
                 if now.saturating_since(message.timestamp()) < GRACE {
                     goes_on = false;
                     break;

@@ -86,6 +86,16 @@ impl Stream {
         self.sourcing.restore_point.as_deref()
     }
 
+    /// Whether a message with this timestamp has come from a backup. A replica gets the restore
+    /// point late or never, but in a cluster a restored stream is younger than its messages.
+    pub(crate) fn is_from_backup(&self, stored: Timestamp) -> bool {
+        match self.restore_point() {
+            Some(point) => stored < point.time,
+            // A mirror's messages have the timestamps of its origin.
+            None => self.config().mirror.is_none() && stored < self.created(),
+        }
+    }
+
     /// Records where this stream was restored.
     pub fn set_restore_point(&mut self, point: RestorePoint) {
         self.sourcing.restore_point = Some(Box::new(point));

@@ -107,9 +107,9 @@ impl Context<'_> {
         self.configs(|name| name == stream).pop().unwrap_or(&Value::Null)
     }
 
-    /// Returns whether an update ever changed this setting of a stream.
-    pub(super) fn has_updated(&self, stream: &str, setting: &str) -> bool {
-        let configs = self.configs(|name| name == stream);
+    /// Returns whether an update ever changed this setting of a stream or consumer.
+    pub(super) fn has_updated(&self, asset: &str, setting: &str) -> bool {
+        let configs = self.configs(|name| name == asset);
         configs.windows(2).any(|pair| pair[0][setting] != pair[1][setting])
     }
 
@@ -129,13 +129,15 @@ impl Context<'_> {
     /// Returns whether a mismatch is that the left side has fewer messages in `A`, while every
     /// consumer has as much left to do as on the right.
     pub(super) fn lacks_only_unneeded(&self, at: &Mismatch) -> bool {
+        at.path == "state/A/state/messages" && !at.is_left_ahead() && self.has_same_backlogs()
+    }
+
+    /// Returns whether every consumer has as much left to do on both sides.
+    pub(super) fn has_same_backlogs(&self) -> bool {
         let counts = ["num_pending", "num_ack_pending", "num_redelivered"];
         let mut states = self.right["state"].as_object().into_iter().flatten();
-        at.path == "state/A/state/messages"
-            && !at.is_left_ahead()
-            && states.all(|(name, right)| {
-                counts.iter().all(|it| self.left["state"][name][it] == right[it])
-            })
+        states
+            .all(|(name, right)| counts.iter().all(|it| self.left["state"][name][it] == right[it]))
     }
 
     /// Returns whether a consumer of `A` with `ack_policy: none` has delivered in this step.

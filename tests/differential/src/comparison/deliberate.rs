@@ -536,19 +536,22 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "Messages of a work queue that a consumer's reset has skipped",
+        sentence: "A replicated work queue removes the jobs that their consumer has skipped",
         effect: Effect::Diverges,
-        modes: WITH_GO,
+        modes: &[Mode::GoCluster, Mode::Replicas],
         applies: |cx, at| {
-            let resets = cx.history.iter().map(|it| it["reply"][0]["body"]["reset_seq"].as_u64());
-            let [Some(first), ..] = cx.stream_numbers("A", "first_seq") else { return false };
-            let skipped = resets.flatten().max().map_or(0, |it| it.saturating_sub(first));
-            let [before, ours, _] = cx.stream_numbers("A", "messages");
-            cx.step.reloads()
+            let has_new_filters = ["C", "D", "P"].iter().any(|name| {
+                cx.has_updated(name, "filter_subject") || cx.has_updated(name, "filter_subjects")
+            });
+            let was_reset = cx.steps().any(|step| step.call() == "CONSUMER.RESET");
+            let reviews =
+                cx.is("CONSUMER.RESET") || cx.is("STREAM.LEADER.STEPDOWN") || cx.step.reloads();
+            at.path == "state/A/state/messages"
+                && at.is_left_ahead() == (cx.mode == Mode::Replicas)
                 && cx.stream_config("A")["retention"] == "workqueue"
-                && cx.lacks_only_unneeded(at)
-                && ours < before
-                && ours >= before.map(|it| it.saturating_sub(skipped))
+                && reviews
+                && (was_reset || has_new_filters)
+                && cx.has_same_backlogs()
         },
     },
     Deliberate {
