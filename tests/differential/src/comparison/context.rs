@@ -33,6 +33,13 @@ impl Context<'_> {
         self.earlier.iter().chain([self.step])
     }
 
+    /// Returns the codes with which the left side has refused earlier calls with this header.
+    pub(super) fn errors_of(&self, call: &str, header: &str) -> impl Iterator<Item = u64> {
+        let steps = self.earlier.iter().zip(self.history);
+        let calls = steps.filter(move |(step, _)| step.call() == call && step.sends(header));
+        calls.filter_map(|(_, seen)| seen["reply"][0]["body"]["error"]["err_code"].as_u64())
+    }
+
     /// Returns whether any step so far could purge.
     pub(super) fn has_purged(&self) -> bool {
         self.steps().any(Step::purges)

@@ -41,7 +41,11 @@ const TABLE: &[Deliberate] = &[
                 cx.has_changed(at, |old, new| !filters(old).is_null() && filters(new).is_null());
             let is_progress =
                 (at.has("num_pending") || at.has("/delivered/")) && !at.has("follower");
-            is_progress && (is_updated || (has_none && at.is_left_ahead()))
+            let is_unnoticed = at.is_left_ahead()
+                || (cx.is("STREAM.MSG.DELETE")
+                    && at.excess() == Some(-1)
+                    && cx.previous(at) == at.right.as_ref());
+            is_progress && (is_updated || (has_none && is_unnoticed))
         },
     },
     Deliberate {
@@ -176,19 +180,21 @@ const TABLE: &[Deliberate] = &[
                 cx.is("publish") && cx.history.last().and_then(count) == count(cx.left);
             at.has("num_pending")
                 && cx.is_last_per_subject(at)
-                && has_replaced
                 && at.excess() == Some(1)
-                && cx.previous(at) == at.right.as_ref()
+                && ((has_replaced && cx.previous(at) == at.right.as_ref())
+                    || (cx.is("STREAM.MSG.DELETE") && cx.previous(at) == at.left.as_ref()))
         },
     },
     Deliberate {
-        sentence: "Messages that `last_per_subject` skips do not set `ack_floor.last_active`",
+        sentence: "Sequences that a consumer skips do not set `ack_floor.last_active`",
         effect: Effect::Lasts,
         modes: WITH_GO,
         applies: |cx, at| {
+            let has_gaps = cx.stream_config("A")["retention"] == "interest"
+                && cx.stream_numbers("A", "num_deleted")[0] > Some(0);
             at.has("ack_floor/last_active")
                 && at.left.is_none()
-                && cx.is_last_per_subject(at)
+                && (cx.is_last_per_subject(at) || has_gaps)
                 && cx.config(at)["ack_policy"] == "none"
         },
     },
@@ -481,9 +487,12 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
+            let configured = cx.stream_config("A")["first_seq"].as_u64();
+            let [_, ours, theirs] = cx.stream_numbers("A", "first_seq");
+            let is_emptied = ours < configured && cx.stream_numbers("A", "messages")[2] == Some(0);
             (cx.is("restart") || cx.is("backup"))
                 && at.path == "state/A/state/first_seq"
-                && at.right.as_ref() == cx.stream_config("A").get("first_seq")
+                && (theirs == configured || is_emptied)
                 && cx.has_updated("A", "first_seq")
                 && cx.has_kept("A")
         },
@@ -715,6 +724,36 @@ const TABLE: &[Deliberate] = &[
             cx.is("publish (fast)")
                 && at.has("reply")
                 && cx.steps().rev().take(2).any(|step| step.sends("Nats-Expected-Last-Msg-Id"))
+        },
+    },
+    Deliberate {
+        sentence: "A fast batch ends if its commit has a wrong `Nats-Expected-Last-Msg-Id`",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("publish (fast)")
+                && at.path == "reply/0/body/msgs"
+                && at.right == Some(1.into())
+                && cx
+                    .errors_of("publish (fast)", "Nats-Expected-Last-Msg-Id")
+                    .any(|code| code == 10070)
+        },
+    },
+    Deliberate {
+        sentence: "A refused atomic batch does not change the last sequence that a fast batch must expect",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let mut replies = cx.right["reply"].as_array().into_iter().flatten();
+            let claimed = replies.find_map(|reply| {
+                let text = reply["body"]["error"]["description"].as_str()?;
+                text.strip_prefix("wrong last sequence: ")?.parse::<u64>().ok()
+            });
+            cx.is("publish (fast)")
+                && cx.step.sends("Nats-Expected-Last-Sequence")
+                && at.path.starts_with("reply")
+                && claimed > cx.stream_numbers("A", "last_seq")[2]
+                && cx.errors_of("publish", "Nats-Batch-Commit").next().is_some()
         },
     },
     Deliberate {
