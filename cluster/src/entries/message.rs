@@ -14,6 +14,7 @@ use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
 use jetstream::store::limits::Limits;
 use jetstream::stream::{ReplicatedMessage, StoreRules, Verdict};
+use jetstream::util::s2;
 use jetstream::util::time::Timestamp;
 use jetstream::util::varint::{put_uvarint, take_uvarint};
 
@@ -84,7 +85,7 @@ pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(
 
     if size > COMPRESS_ABOVE && is_compressible(payload) {
         let body = out.get(start + 1..).unwrap_or_default();
-        let packed = minlz::encode(body);
+        let packed = s2::encode_block(body);
         if packed.len() < body.len() {
             out.truncate(start);
             out.push(MESSAGE_COMPRESSED);
@@ -97,7 +98,7 @@ pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(
 /// Judges by a sample from the middle: large payloads are often compressed or encrypted already.
 fn is_compressible(payload: &[u8]) -> bool {
     let sample = payload.get(payload.len() / 2..).and_then(|rest| rest.get(..SAMPLE_BYTES));
-    sample.is_none_or(|sample| minlz::encode(sample).len() < SAMPLE_BYTES)
+    sample.is_none_or(|sample| s2::encode_block(sample).len() < SAMPLE_BYTES)
 }
 
 /// Decodes the message that follows an operation code.

@@ -3,6 +3,7 @@
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, Detail, StreamAssignment};
 use super::json::{Fields, array};
+use jetstream::util::s2;
 use parser::compat::json_read::{Reader, check_next};
 
 /// The longest snapshot that is unpacked, in bytes.
@@ -25,7 +26,7 @@ pub(super) fn encode<'a>(
             .end()
     });
     let json = array(streams);
-    if json == b"[]" { Vec::new() } else { minlz::encode(&json) }
+    if json == b"[]" { Vec::new() } else { s2::encode_block(&json) }
 }
 
 pub(super) fn decode(snapshot: &[u8]) -> Result<Vec<Assigned>, Malformed> {

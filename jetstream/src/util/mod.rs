@@ -6,6 +6,7 @@ pub mod flow;
 pub mod meter;
 pub(crate) mod parallel;
 pub mod random;
+pub mod s2;
 #[cfg(any(test, feature = "sim"))]
 pub mod seeds;
 pub mod time;

@@ -7,6 +7,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
+use crate::util::s2;
 use crate::util::varint::{put_uvarint, take_uvarint};
 
 const STREAM_IDENTIFIER: &[u8; 10] = b"\xff\x06\x00\x00S2sTwO";
@@ -90,7 +91,7 @@ impl StreamEncoder {
         }
 
         let crc = masked_crc(&self.pending);
-        let compressed = minlz::encode(&self.pending);
+        let compressed = s2::encode_block(&self.pending);
         // A chunk that shrinks by less than an eighth is kept raw: reading it is then free.
         let worth = compressed.len() + self.pending.len() / 8 < self.pending.len();
         let (kind, body) = if worth { (0u8, &compressed) } else { (1u8, &self.pending) };
