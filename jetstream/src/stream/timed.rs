@@ -6,9 +6,10 @@
 //! once no write of the cause's subject is in flight, so it also holds at that place of the log.
 
 use super::{Inbound, Published, Stream};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
 use crate::store::Cause;
-use crate::store::error::StoreResult;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::util::time::Timestamp;
 
@@ -24,7 +25,16 @@ impl Stream {
             return Published::Handled;
         }
         match self.has_successor(cause) {
-            Ok(false) => return self.publish_single(message, now),
+            Ok(false) => {
+                let published = self.publish_single(message, now);
+                if !cause.is_schedule
+                    && matches!(&published, Published::Refused(error) if is_limit(error))
+                {
+                    // Freeing room must not need room: the message expires without a marker.
+                    self.expired.push_back(cause.sequence);
+                }
+                return published;
+            }
             Ok(true) if cause.is_schedule => {}
             // It has expired all the same.
             Ok(true) => self.expired.push_back(cause.sequence),
@@ -54,4 +64,17 @@ impl Stream {
         }
         Ok(false)
     }
+}
+
+/// Whether a limit of the stream, the account or the server has refused a message. After other
+/// refusals, such as a fault of the disk, the store asks for its marker again.
+fn is_limit(error: &ApiError) -> bool {
+    let kinds = [
+        ErrorKind::AccountResourcesExceeded,
+        ErrorKind::InsufficientResources,
+        ErrorKind::StreamMessageExceedsMaximum,
+    ];
+    let of_store = [StoreError::MaxBytes, StoreError::MaxMessages];
+    kinds.into_iter().any(|kind| error.is(kind))
+        || of_store.into_iter().any(|limit| *error == ErrorKind::StreamStoreFailed.with(limit))
 }

@@ -421,6 +421,28 @@ mod tests {
         assert!(all.eq(bench.sent_to("stored")));
     }
 
+    /// A full bucket refused its delete markers, and so stayed full for good.
+    #[test]
+    fn a_message_expires_although_a_limit_refuses_its_marker() {
+        let markers = r#""allow_msg_ttl":true,"subject_delete_marker_ttl":60000000000"#;
+        let limits = [
+            r#""discard":"new","max_bytes":90,"max_msgs_per_subject":1"#,
+            r#""discard":"new","max_msgs":1"#,
+            r#""max_msg_size":40"#,
+        ];
+        for limit in limits {
+            for storage in ["file", "memory"] {
+                let mut bench = Bench::new();
+                let rest = format!(r#","storage":"{storage}","max_age":2000000000,{limit}"#);
+                bench.create("s", &format!("{rest},{markers}"));
+                bench.request("s", "x");
+                assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], 1, "{rest}");
+                (0..8).for_each(|_| bench.after(1));
+                assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], 0, "{rest}");
+            }
+        }
+    }
+
     /// Thousands of messages may expire at once, and each consumer is told of each of them.
     #[test]
     #[ignore = "long"]
