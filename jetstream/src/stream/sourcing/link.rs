@@ -117,7 +117,8 @@ pub(super) struct Link {
     pub(super) former: Option<SourcePosition>,
     /// When the origin stored the message of `taken`, if this link has received it.
     pub(super) taken_time: Option<Timestamp>,
-    /// When this stream stored the message after which the link has resumed; zero if unknown.
+    /// When this stream stored the message after which the link has resumed, at the earliest;
+    /// zero if unknown.
     pub(super) resumed_time: Timestamp,
     /// Messages of this source may have been stored and removed without a record of its position.
     pub(super) is_position_lost: bool,

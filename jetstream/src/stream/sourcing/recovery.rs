@@ -1,11 +1,12 @@
 //! Where sources resume after a restart.
 
 use super::delivery::{StoredFrom, read_source_header};
+use super::link::Link;
 use super::names::old_origin_name;
 use crate::config::StreamSource;
 use crate::headers;
 use crate::store::Lookup;
-use crate::store::error::StoreError;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::stream::Stream;
 use crate::util::time::Timestamp;
@@ -39,6 +40,51 @@ fn destination_filter(destination: &str) -> Vec<u8> {
         filter.extend_from_slice(token);
     }
     filter
+}
+
+fn is_of_link(from: &StoredFrom, link: &Link) -> bool {
+    match from {
+        StoredFrom::Source(name) => *name == link.index_name,
+        StoredFrom::Origin(name) => {
+            *name == link.source.name || *name == old_origin_name(&link.source)
+        }
+    }
+}
+
+/// Whether the stream's creation or a stored message proves that the source of link `number` has
+/// reached its position at `time` or later.
+pub(super) fn has_sourced_since(
+    stream: &mut Stream,
+    number: usize,
+    time: Timestamp,
+) -> StoreResult<bool> {
+    // A restored stream may be younger than its positions.
+    let state = stream.store.fast_state();
+    let is_restored = stream.restore_point().is_some()
+        || (state.messages > 0 && stream.is_from_backup(state.first_time));
+    if !is_restored && stream.created() > time {
+        return Ok(true);
+    }
+
+    let Some(link) = stream.sourcing.link(number) else { return Ok(false) };
+    let known = stream.store.source_positions();
+    let filter = stream.filter_for(&[number]);
+    let mut next = stream.last_sequence;
+    while !next.is_zero()
+        && let Lookup::Found(message) = stream.store.load_previous(&filter, next)?
+        && message.timestamp() >= time
+    {
+        next = message.sequence().previous();
+        let value = headers::value(message.header(), headers::STREAM_SOURCE);
+        let Some((mut from, _)) = value.and_then(read_source_header) else { continue };
+        if let StoredFrom::Source(name) = &mut from {
+            *name = known.full_name(name);
+        }
+        if is_of_link(&from, link) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 impl Stream {
@@ -82,12 +128,7 @@ impl Stream {
             let before = wanted.len();
             wanted.retain(|number| {
                 let Some(link) = self.sourcing.link_mut(*number) else { return false };
-                let is_from = match &from {
-                    StoredFrom::Source(name) => *name == link.index_name,
-                    StoredFrom::Origin(name) => {
-                        *name == link.source.name || *name == old_origin_name(&link.source)
-                    }
-                };
+                let is_from = is_of_link(&from, link);
                 if is_from {
                     link.resume_after(position.clone());
                     self.store.set_source_position(&link.index_name, position.clone());

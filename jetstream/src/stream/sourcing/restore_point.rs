@@ -5,6 +5,7 @@
 //! resumes at that sequence at the latest; a mirror that is past it reports an error.
 
 use super::link::Link;
+use super::recovery::has_sourced_since;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
 use crate::store::Store;
@@ -114,8 +115,25 @@ impl Stream {
 
     /// Moves a source to its place in a restored origin. Returns whether it has moved.
     pub(super) fn resume_restored(&mut self, number: usize, point: &RestorePoint) -> bool {
-        let Some(link) = self.sourcing.link_mut(number) else { return false };
+        let Some(link) = self.sourcing.link(number) else { return false };
         let Some(sequence) = point.resumption(link) else { return false };
+
+        // Positions from a Go server, version 0.1 or a RAFT snapshot have no time.
+        let is_undated =
+            link.former.is_none() && link.taken_time.is_none() && link.resumed_time.is_zero();
+        let is_later =
+            if is_undated { has_sourced_since(self, number, point.time) } else { Ok(false) };
+        let is_later = is_later.unwrap_or_else(|error| {
+            let label = format!("'{} > {}'", self.context.account, self.config.name);
+            self.warn(format!("Stream {label} may repeat messages of a restored source: {error}"));
+            false
+        });
+
+        let Some(link) = self.sourcing.link_mut(number) else { return false };
+        if is_later {
+            link.resumed_time = point.time;
+            return false;
+        }
         let identity = link.identity.clone();
         link.resume_after(SourcePosition { sequence, identity, stored: Timestamp::ZERO });
 

@@ -916,3 +916,26 @@ fn flow_control_replies_that_do_not_arrive_are_reported_once() {
     deliver(&mut bench, on, "foo", 1, 1, &[]);
     assert_eq!(code(&bench), None);
 }
+
+/// After an upgrade, a source repeated everything since a restore of its origin, however old.
+#[test]
+fn a_position_without_a_time_goes_back_only_if_it_may_be_from_before_the_restore() {
+    for (restored, is_removed, goes_back) in
+        [(-5, true, false), (1, false, false), (1, true, true), (5, false, true)]
+    {
+        let mut bench = Bench::new(sourcing(vec![origin("O")]));
+        let asked = request(&mut bench);
+        let deliveries = connect(&mut bench, &asked, 0);
+        bench.wait(Duration::from_secs(2));
+        deliver(&mut bench, deliveries, "a", 1, 1, &[]);
+        if is_removed {
+            bench.stream.store.remove(sequence(1)).expect("stored");
+        }
+        bench.stream.sourcing.link_mut(0).expect("a source").taken_time = None;
+
+        let time = Timestamp::from_nanos(START.nanos() + restored * 1_000_000_000);
+        let point = serde_json::json!({ "last_seq": 0, "time": time });
+        let point: RestorePoint = serde_json::from_value(point).expect("a restore point");
+        assert_eq!(bench.stream.resume_restored(0, &point), goes_back, "{restored} {is_removed}");
+    }
+}
