@@ -92,3 +92,21 @@ fn a_nak_is_confirmed_at_once_and_an_ack_also_by_a_purge() {
     cluster.seconds(1);
     assert_eq!(cluster.take(confirmations).len(), 1);
 }
+
+/// The confirmation waited until the other worker had finished the job too.
+#[test]
+fn a_worker_does_not_wait_for_the_one_that_has_taken_over_its_subject() {
+    let mut cluster = queue();
+    let ack = text(&cluster.fetch("c", 1)[0].reply);
+    cluster.add_consumer(json!({ "ack_wait": 600 * SECOND, "filter_subject": "s.b" }));
+    cluster.add_consumer(json!({ "name": "d", "durable_name": "d", "filter_subject": "s.a" }));
+    cluster.seconds(1);
+
+    let confirmations = cluster.subscribe(1, "confirmed");
+    for kind in ["+ACK", "+TERM"] {
+        cluster.publish(1, &ack, "confirmed", "", kind);
+        cluster.run_for(MOMENT);
+        assert_eq!(cluster.take(confirmations).len(), 1, "{kind}");
+    }
+    assert_eq!(cluster.consume("d", 2), numbers(0..2));
+}

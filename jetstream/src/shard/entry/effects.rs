@@ -13,10 +13,13 @@ use crate::shard::{
     ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, ShardContext, ShardEvent,
     StreamEntry, StreamKey, Target,
 };
+use crate::store::Access;
 use crate::stream::{Stream, StreamEffect};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
+use bytes::Bytes;
+use smallvec::SmallVec;
 
 /// The budget for notifying a stream's consumers in one turn. A new message costs one unit per
 /// consumer with an ordinary filter, and a removed message several.
@@ -241,6 +244,7 @@ impl StreamEntry {
     pub(crate) fn pump_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let mut acked: Vec<(StreamSequence, StreamSequence)> = Vec::new();
         let mut acked_in_bulk = Vec::new();
+        let mut finished: SmallVec<[(StreamSequence, Bytes); 4]> = SmallVec::new();
         let mut review = None;
         let mut delete = false;
         let is_clustered = cx.settings.clustered.is_some();
@@ -271,13 +275,7 @@ impl StreamEntry {
                     // Ignore the result: a client that has left needs no status.
                     cx.out.send(account, from, message);
                 }
-                ConsumerEffect::ConfirmRemoval { job, subject } => {
-                    if let Some(subject) = self.stream.hold_confirmation(job, subject, cx.now) {
-                        cx.out.send(account, from, Outgoing::plain(&subject, b""));
-                    } else {
-                        cx.schedule.arm(Asset::Stream(self.id), self.stream.own_deadline());
-                    }
-                }
+                ConsumerEffect::ConfirmRemoval { job, subject } => finished.push((job, subject)),
                 // Not from the stream's client, which does not get its own messages: the consumer's
                 // stream may be the one that stores its dead letters.
                 ConsumerEffect::DeadLetter(letter) => {
@@ -343,6 +341,9 @@ impl StreamEntry {
             self.queue.lag(cx.backlog, cx.ready);
         }
 
+        for (job, reply) in finished {
+            confirm_job(self, id, job, reply, cx);
+        }
         for (first, last) in acked {
             self.release_acked(first, last, cx);
         }
@@ -403,6 +404,41 @@ impl StreamEntry {
         self.with_consumer(id, cx, |entry, turn| entry.consumer.tick(turn));
         self.write_consumer(id, cx);
     }
+}
+
+/// Confirms a worker's acknowledgement, or leaves that to the removal of its job.
+fn confirm_job(
+    entry: &mut StreamEntry,
+    worker: ConsumerId,
+    job: StreamSequence,
+    reply: Bytes,
+    cx: &mut ShardContext<'_>,
+) {
+    let due = if has_passed_on(entry, worker, job) {
+        Some(reply)
+    } else {
+        entry.stream.hold_confirmation(job, reply, cx.now)
+    };
+    if let Some(reply) = due {
+        cx.out.send(&entry.account, entry.id.client(), Outgoing::plain(&reply, b""));
+    } else {
+        cx.schedule.arm(Asset::Stream(entry.id), entry.stream.own_deadline());
+    }
+}
+
+/// Whether a change of filters is known to have left a worker's job to another consumer, for which
+/// the worker must not wait. It does not read the disk.
+fn has_passed_on(entry: &mut StreamEntry, worker: ConsumerId, job: StreamSequence) -> bool {
+    if entry.consumers.len() < 2
+        || !matches!(entry.store_state(), StoreState::Free(_))
+        || !entry.stream.store().is_cached(&Access::Remove(job))
+    {
+        return false;
+    }
+    // The removal meets the same error, and reports it.
+    let Ok(Some(subject)) = entry.stream.store().subject_for_sequence(job) else { return false };
+    entry.consumers.get(worker).is_some_and(|it| !it.consumer.takes(&subject))
+        && entry.consumers.demand(job, &subject).is_needed
 }
 
 #[cfg(test)]
