@@ -169,6 +169,12 @@ pub trait Disk: Debug + Send + Sync {
         Ok(false)
     }
 
+    /// The device and inode that `path` leads to. `None` if it does not exist, or if this disk has
+    /// no such numbers.
+    fn file_id(&self, _path: &Path) -> io::Result<Option<(u64, u64)>> {
+        Ok(None)
+    }
+
     /// The free space in bytes on the file system of `path`, if known.
     fn free_bytes(&self, _path: &Path) -> Option<u64> {
         None

@@ -130,6 +130,10 @@ impl Disk for RealDisk {
         platform::sync_tree(dir)
     }
 
+    fn file_id(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        Ok(super::if_exists(fs::metadata(path))?.map(|found| (found.dev(), found.ino())))
+    }
+
     fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
         let compare = || -> io::Result<bool> {
             let own = fs::symlink_metadata(path)?;

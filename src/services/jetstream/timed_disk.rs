@@ -146,6 +146,10 @@ impl Disk for TimedDisk {
         self.disk.remove_dir_all(path)
     }
 
+    fn file_id(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        self.disk.file_id(path)
+    }
+
     fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
         self.disk.is_mount_point(path)
     }

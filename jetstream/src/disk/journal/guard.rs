@@ -160,6 +160,10 @@ impl Disk for JournaledDisk {
         Ok(())
     }
 
+    fn file_id(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        self.0.disk.file_id(path)
+    }
+
     fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
         self.0.disk.is_mount_point(path)
     }

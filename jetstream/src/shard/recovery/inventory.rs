@@ -9,7 +9,7 @@ use crate::config::ConsumerMeta;
 use crate::disk::remove_dir_if_exists;
 use crate::disk::{DirEntry, Disk, FileName, SCRATCH_DIR};
 use crate::shard::{Files, Host, Level, ShardContext, StreamKey, Unusable};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// The names of the stream directories in a store, by account. Listing thousands takes long, so the
@@ -95,7 +95,8 @@ impl Files {
         let mut entries = self.account_entries()?;
         entries.retain(|it| it.is_dir || is_account_key(&it.name) || known.contains(&it.name));
         let nested = known.iter().filter(|name| name.contains('/')).cloned();
-        Ok(entries.into_iter().map(|entry| entry.name).chain(nested).collect())
+        let names = entries.into_iter().map(|entry| entry.name).chain(nested).collect();
+        without_aliases(self.disk().as_ref(), &self.settings().store_dir, names, known)
     }
 
     /// The account whose directory has the state of a cluster, if any has.
@@ -284,6 +285,37 @@ impl Files {
     }
 }
 
+/// Drops the `names` that are no account's but lead to the directory of one, as the target of its
+/// link does. Its streams would count as orphans under such a name.
+fn without_aliases(
+    disk: &dyn Disk,
+    store: &Path,
+    names: Vec<String>,
+    known: &[String],
+) -> Result<Vec<String>, Unusable> {
+    let known: BTreeSet<&str> = known.iter().map(String::as_str).collect();
+    let is_account = |name: &str| is_account_key(name) || known.contains(name);
+    if names.iter().all(|name| is_account(name)) {
+        return Ok(names);
+    }
+
+    let id_of = |name: &str| {
+        let dir = StorePaths::new(store).account(name);
+        disk.file_id(&dir).map_err(|error| Unusable::unreadable(&dir, &error))
+    };
+    let mut owned: BTreeSet<(u64, u64)> = BTreeSet::new();
+    for name in names.iter().filter(|name| is_account(name)) {
+        owned.extend(id_of(name)?);
+    }
+    let mut kept = Vec::new();
+    for name in names {
+        if is_account(&name) || id_of(&name)?.is_none_or(|id| !owned.contains(&id)) {
+            kept.push(name);
+        }
+    }
+    Ok(kept)
+}
+
 /// Whether a name has the form of an account's public key.
 fn is_account_key(name: &str) -> bool {
     let is_base32 = |byte: u8| matches!(byte, b'A'..=b'Z' | b'2'..=b'7');
@@ -356,6 +388,20 @@ mod tests {
         let left = server.disk().list(streams).expect("there").into_iter().map(|it| it.name);
         assert_eq!(Vec::from_iter(left), [".C.bak", ".saved", ".snapshot"]);
         assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+    }
+
+    #[test]
+    fn the_target_of_an_accounts_link_is_no_account() {
+        let store = tempfile::tempdir().expect("a directory");
+        for dir in ["former", "volume"] {
+            crate::disk::RealDisk.create_dir_all(&store.path().join(dir)).expect("room");
+        }
+        std::os::unix::fs::symlink("volume", store.path().join("A")).expect("linked");
+
+        let names = ["A", "former", "volume"].map(str::to_owned).to_vec();
+        let known = ["A".to_owned()];
+        let kept = super::without_aliases(&crate::disk::RealDisk, store.path(), names, &known);
+        assert_eq!(kept.expect("readable"), ["A", "former"]);
     }
 
     #[test]
