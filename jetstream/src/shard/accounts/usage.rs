@@ -333,6 +333,12 @@ pub fn storage_limit(limits: &AccountLimits, storage: StorageType) -> i64 {
     }
 }
 
+/// The limit of a tier for all replicas together; negative if there is none.
+fn total_limit(tier: &str, limits: &AccountLimits, storage: StorageType, replicas: i64) -> i64 {
+    let limit = storage_limit(limits, storage);
+    if tier == UNTIERED { limit } else { limit.saturating_mul(replicas.max(1)) }
+}
+
 /// The error for a kind of storage that has no room.
 pub fn exceeded(storage: StorageType) -> ApiError {
     match storage {
@@ -348,6 +354,7 @@ pub struct Claim {
     /// The account's limit and usage.
     account: Option<(i64, Arc<Bytes>)>,
     storage: StorageType,
+    replicas: i64,
     bytes: i64,
 }
 
@@ -355,9 +362,11 @@ impl Claim {
     /// An empty claim for a stream of this configuration.
     pub fn new(server: Arc<ServerUsage>, account: &AccountUsage, config: &StreamConfig) -> Claim {
         let storage = config.storage;
-        let tier = account.tier(config.num_replicas);
-        let account = tier.map(|tier| (storage_limit(&tier.limits, storage), tier.used));
-        Claim { server, account, storage, bytes: 0 }
+        let replicas = config.num_replicas.max(1);
+        let tier = account.tier(replicas);
+        let account =
+            tier.map(|tier| (total_limit(&tier.name, &tier.limits, storage, replicas), tier.used));
+        Claim { server, account, storage, replicas, bytes: 0 }
     }
 
     /// Raises the claim to `bytes`, if it is lower.
@@ -368,11 +377,13 @@ impl Claim {
     pub fn raise(&mut self, bytes: u64) -> Result<(), ApiError> {
         let bytes = i64::try_from(bytes).map_err(|_| exceeded(self.storage))?;
         let more = bytes.saturating_sub(self.bytes).max(0);
-        let is_over = |limit: i64, held: &Bytes| {
-            limit >= 0 && held.get(self.storage).saturating_add(more) > limit
+        // The account also needs room for the other replicas, which hold nothing yet.
+        let with_copies = more.saturating_add(bytes.saturating_mul(self.replicas - 1));
+        let is_over = |limit: i64, held: &Bytes, added: i64| {
+            limit >= 0 && held.exceed(self.storage, limit - added)
         };
-        if is_over(self.server.max(self.storage), &self.server.used)
-            || self.account.as_ref().is_some_and(|(limit, used)| is_over(*limit, used))
+        if is_over(self.server.max(self.storage), &self.server.used, more)
+            || self.account.as_ref().is_some_and(|(limit, used)| is_over(*limit, used, with_copies))
         {
             return Err(exceeded(self.storage));
         }
@@ -427,13 +438,12 @@ impl Resources for StreamResources {
         bytes: u64,
     ) -> Result<(), ApiError> {
         let exceeds = |name: &str, limits: &AccountLimits, used: &Arc<Bytes>| {
-            let limit = storage_limit(limits, storage);
+            let limit = total_limit(name, limits, storage, replicas);
             if limit < 0 {
                 return false;
             }
             let copies = replicas.max(1);
             let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).saturating_mul(copies);
-            let limit = if name == UNTIERED { limit } else { limit.saturating_mul(copies) };
             used.exceed(storage, limit - bytes)
         };
         match self.account.with_tier(replicas, exceeds) {
@@ -494,6 +504,22 @@ mod tests {
         assert!(tiered.account_allows(StorageType::File, 3, 101).is_err());
         let missing = tiered.account_allows(StorageType::File, 1, 1).expect_err("no such tier");
         assert!(missing.is(ErrorKind::NoLimits));
+    }
+
+    #[test]
+    fn a_restore_has_the_same_room_as_a_publish() {
+        let storage = StorageType::File;
+        for (tier, num_replicas, room) in [(UNTIERED, 1, 60), (UNTIERED, 3, 20), ("R3", 3, 80)] {
+            let all = resources(&[(tier, limits(90))]);
+            all.account.tier(num_replicas).expect("a tier").used.set_remote(0, 30);
+            let config = StreamConfig { storage, num_replicas, ..StreamConfig::default() };
+            for (bytes, fits) in [(room, true), (room + 1, false)] {
+                assert_eq!(all.account_allows(storage, num_replicas, bytes).is_ok(), fits);
+                let mut claim = Claim::new(all.server.clone(), &all.account, &config);
+                claim.raise(10).expect("room");
+                assert_eq!(claim.raise(bytes).is_ok(), fits, "{tier} {num_replicas} {bytes}");
+            }
+        }
     }
 
     #[test]
