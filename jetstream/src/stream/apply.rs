@@ -341,7 +341,7 @@ impl Stream {
     }
 
     /// Sends the publisher an error response.
-    pub(super) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
+    pub(crate) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
         self.incidents.refused(&error, self.last_sequence);
         if self.should_reply(reply) {
             let response = Outbound::plain(reply.clone(), self.ack.error(&error));

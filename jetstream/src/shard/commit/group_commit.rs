@@ -12,7 +12,7 @@ use crate::config::{PersistMode, StorageType};
 use crate::disk::DiskJob;
 use crate::guarantees::Commit;
 use crate::shard::assets::staging::FileStaging;
-use crate::shard::entry::kept::KeptMessages;
+use crate::shard::entry::kept::{self, KeptMessages};
 use crate::shard::entry::store_jobs::{Cost, Moment};
 use crate::shard::scheduler::job::Job;
 use crate::shard::scheduler::store_queue::StoreState;
@@ -139,7 +139,7 @@ impl GroupCommit {
     }
 
     /// Has a stream synced at `at`, unless that is due sooner.
-    fn sync_later(&mut self, id: StreamId, state: &mut SyncState, at: Timestamp) {
+    pub(crate) fn sync_later(&mut self, id: StreamId, state: &mut SyncState, at: Timestamp) {
         if state.late_at.is_none_or(|known| at < known) {
             if let Some(known) = state.late_at.replace(at) {
                 self.unsynced.remove(&(known, id));
@@ -375,6 +375,7 @@ impl StreamEntry {
             // The lease keeps the next reservation behind this. A file that stays costs only a gap.
             store.spawn(Cost::Waits, move |_| drop(release.run()), cx, |_, (), _| {});
         }
+        kept::retry(self, cx);
     }
 
     /// Sends the replies that waited for a stream. `is_behind` means that another sync is needed.

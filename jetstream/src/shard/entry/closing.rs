@@ -2,6 +2,7 @@
 //!
 //! Invariant: consumers leave before their stream, which is suspended meanwhile.
 
+use super::kept;
 use crate::consumer::Consumer;
 use crate::disk::DiskJob;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress};
@@ -128,6 +129,9 @@ impl StreamEntry {
         jobs: &mut Vec<(String, Arc<DiskJob>)>,
         cx: &mut ShardContext<'_>,
     ) {
+        if let Some(job) = kept::last_retry(self, cx) {
+            jobs.push((format!("stream '{}'", self.name), Arc::new(job)));
+        }
         for id in self.consumers.ids().collect::<Vec<_>>() {
             self.with_consumer(id, cx, |entry, _| entry.consumer.announce_shutdown());
             if let Some(entry) = self.consumers.get_mut(id)

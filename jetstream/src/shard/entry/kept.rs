@@ -5,19 +5,25 @@
 //! backup without consumers, and jobs that their consumer has skipped. A Go server ignores the file.
 //!
 //! Invariant: until a change of the file is synced, the stream takes no input, and a consumer that
-//! has skipped jobs does not write its state.
+//! has skipped jobs does not write its state. If the write fails, it is tried again, also at a
+//! stop, and the stream refuses the publishes that a start would remove.
 
 use super::retention::Release;
 use super::store_jobs::{Cost, Moment, StoreHandle};
 use crate::config::{RetentionPolicy, StorageType};
 use crate::disk::{DiskJob, Durability, SharedDisk};
 use crate::shard::recovery::paths;
+use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::{ConsumerId, Level, ShardContext, StreamEntry};
 use crate::store::Store;
 use crate::types::StreamSequence;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
+use std::time::Duration;
+
+/// How long after a failure the file is written again.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The content of `kept.db`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -48,6 +54,8 @@ pub(crate) struct KeptMessages {
     /// A start removes no message up to this sequence.
     pub(crate) through: StreamSequence,
     stored: Option<Record>,
+    /// The last change of the file has failed.
+    has_failed: bool,
     /// The consumers whose states wait for the file.
     waiting: Vec<ConsumerId>,
 }
@@ -120,8 +128,24 @@ pub(super) fn check(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     }
 }
 
-/// Starts the job that writes or removes the file. After a failure, the next change of the stream's
-/// consumers tries again.
+/// Repeats a write that has failed.
+pub(crate) fn retry(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
+    if entry.sync.kept.has_failed && entry.queue.phase() == Phase::Running {
+        check(entry, cx);
+    }
+}
+
+/// Returns the job with which a stop repeats a write that has failed.
+pub(super) fn last_retry(entry: &StreamEntry, cx: &ShardContext<'_>) -> Option<DiskJob> {
+    unwritten(entry).map(|record| job_for(entry, Some(record), cx))
+}
+
+/// Whether a start would remove a message that is stored now, because a write has failed.
+pub(super) fn endangers_new_messages(entry: &StreamEntry) -> bool {
+    unwritten(entry).is_some_and(|record| record.has_volatile)
+}
+
+/// Starts the job that writes or removes the file.
 pub(super) fn update(store: StoreHandle<'_>, cx: &mut ShardContext<'_>) {
     let entry = store.entry();
     let record = wanted(entry);
@@ -129,30 +153,43 @@ pub(super) fn update(store: StoreHandle<'_>, cx: &mut ShardContext<'_>) {
         return;
     }
 
-    let disk = cx.files.disk().clone();
-    let dir = cx.files.stream_dir(&entry.account, &entry.name);
-    let path = paths::kept_messages(&dir);
-    let change = move |_: &mut dyn Store| {
-        let mut job = DiskJob::default();
-        if let Some(record) = record {
-            job.replace_together(disk, dir, vec![(path, record.encode())]);
-        } else {
-            job.remove_file(disk.clone(), path);
-            job.sync_dir(disk, dir);
-        }
-        job.run().map_err(|failure| failure.error())
-    };
+    let job = job_for(entry, record, cx);
+    let change = move |_: &mut dyn Store| job.run().map_err(|failure| failure.error());
     store.spawn_at(Cost::Waits, Moment::BeforeConsumers, change, cx, move |entry, changed, cx| {
         entry.sync.kept.stored = record.filter(|_| changed.is_ok());
         for id in std::mem::take(&mut entry.sync.kept.waiting) {
             cx.commits.hurry(id);
         }
-        if let Err(error) = changed {
+
+        let had_failed = std::mem::replace(&mut entry.sync.kept.has_failed, changed.is_err());
+        let Err(error) = changed else { return };
+        cx.commits.sync_later(entry.id, &mut entry.sync, cx.now.saturating_add(RETRY_AFTER));
+        if !had_failed {
             let label = entry.label();
             let text = format!("Could not record which messages stream {label} keeps: {error}");
             cx.out.log(Level::Warn, &text);
         }
     });
+}
+
+/// The job that writes `record`, or removes the file.
+fn job_for(entry: &StreamEntry, record: Option<Record>, cx: &ShardContext<'_>) -> DiskJob {
+    let disk = cx.files.disk().clone();
+    let dir = cx.files.stream_dir(&entry.account, &entry.name);
+    let path = paths::kept_messages(&dir);
+    let mut job = DiskJob::default();
+    if let Some(record) = record {
+        job.replace_together(disk, dir, vec![(path, record.encode())]);
+    } else {
+        job.remove_file(disk.clone(), path);
+        job.sync_dir(disk, dir);
+    }
+    job
+}
+
+/// What the file lacks after a failed write.
+fn unwritten(entry: &StreamEntry) -> Option<Record> {
+    if entry.sync.kept.has_failed { wanted(entry) } else { None }
 }
 
 fn read(entry: &StreamEntry, cx: &mut ShardContext<'_>) -> Option<Record> {
@@ -256,6 +293,30 @@ mod tests {
             server.ack(&job);
             server.restart();
             assert_eq!((server.messages("S"), is_marked(&server)), (0, false));
+        }
+    }
+
+    #[test]
+    fn a_failed_write_refuses_publishes_and_is_repeated_by_a_timer_or_a_stop() {
+        for stops in [false, true] {
+            let mut server = TestServer::new();
+            server.stream(json!({"name": "S", "retention": "interest"}));
+            server.consumer("S", durable("file", false));
+            server.publish("S", "");
+            server.disk().set_read_only(true);
+            server.consumer("S", durable("memory", true));
+            server.disk().set_read_only(false);
+            server.send("S", "");
+            assert_eq!((server.messages("S"), is_marked(&server)), (1, false));
+
+            if stops {
+                server.restart();
+            } else {
+                server.seconds(2);
+                assert_eq!(server.publish("S", ""), 2);
+                server.crash();
+            }
+            assert!(is_marked(&server), "{stops}");
         }
     }
 
