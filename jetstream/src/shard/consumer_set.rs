@@ -109,7 +109,7 @@ pub struct ConsumerSet {
     by_name: BTreeMap<String, ConsumerId>,
     /// The consumers that serve mirrors and sources.
     direct: BTreeSet<ConsumerId>,
-    /// The durable consumers with `mem_storage`.
+    /// The clients' consumers with `mem_storage`.
     volatile: BTreeSet<ConsumerId>,
     filters: FilterIndex<ConsumerId>,
     /// The consumers that may hold deliveries which their filters do not match any more.
@@ -138,7 +138,7 @@ impl ConsumerSet {
         if config.direct {
             self.direct.insert(id);
         }
-        if config.mem_storage && config.is_durable() {
+        if config.mem_storage && !config.direct {
             self.volatile.insert(id);
         }
         self.filters.insert(id, config);
@@ -198,7 +198,7 @@ impl ConsumerSet {
         &self.direct
     }
 
-    /// Whether a durable consumer has `mem_storage`.
+    /// Whether a client's consumer has `mem_storage`.
     pub(crate) fn has_volatile(&self) -> bool {
         !self.volatile.is_empty()
     }

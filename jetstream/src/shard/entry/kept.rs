@@ -1,7 +1,7 @@
 //! `kept.db`: the messages that the start of an unreplicated stream must not remove.
 //!
 //! A start removes what no stored consumer needs, to finish interrupted acknowledgements and
-//! deletions. Other messages look the same: those of a durable with `mem_storage`, those of a
+//! deletions. Other messages look the same: those of a consumer with `mem_storage`, those of a
 //! backup without consumers, and jobs that their consumer has skipped. A Go server ignores the file.
 //!
 //! Invariant: until a change of the file is synced, the stream takes no input, and a consumer that
@@ -29,7 +29,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Record {
     through: StreamSequence,
-    /// A durable in memory may need any message.
+    /// A consumer in memory may need any message.
     has_volatile: bool,
 }
 
@@ -318,6 +318,16 @@ mod tests {
             }
             assert!(is_marked(&server), "{stops}");
         }
+    }
+
+    #[test]
+    fn a_restart_keeps_the_messages_of_a_consumer_in_memory_that_is_not_durable() {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "S", "retention": "interest"}));
+        server.consumer("S", json!({"name": "c", "ack_policy": "explicit", "mem_storage": true}));
+        server.publish_many("S", 3);
+        server.restart();
+        assert_eq!(server.messages("S"), 3);
     }
 
     #[test]
