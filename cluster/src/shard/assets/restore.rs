@@ -392,6 +392,23 @@ mod tests {
     }
 
     #[test]
+    fn a_consumer_that_skips_restored_messages_leaves_them_for_the_others() {
+        for (replicas, policy) in [(1, "new"), (3, "new"), (3, "last")] {
+            let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+            cluster.fill(0..4);
+            let (mut backup, chunks) = back_up(&mut cluster);
+            cluster.api(0, "STREAM.DELETE.S", "");
+
+            backup["config"]["retention"] = json!("interest");
+            assert_eq!(error_code(&restore(&mut cluster, &backup["config"], &chunks)), 0);
+            cluster.seconds(3);
+            cluster.add_consumer(json!({ "deliver_policy": policy }));
+            cluster.seconds(3);
+            assert_eq!(cluster.content("S"), numbers(0..4), "R{replicas}, {policy}");
+        }
+    }
+
+    #[test]
     fn a_backup_is_restored_to_all_replicas_with_its_consumers() {
         for (storage, replicas) in [("file", 3), ("memory", 3), ("file", 1)] {
             let mut cluster =

@@ -195,6 +195,8 @@ pub(super) struct Replica {
     /// The first and the last sequence of messages that consumers may not need any more.
     review: Option<(StreamSequence, StreamSequence)>,
     finished_jobs: FinishedJobs,
+    /// A replicated consumer has acknowledged a message since this replica started.
+    has_seen_ack: bool,
     /// See [`Stream::give_up_restored`].
     has_given_up_restored: bool,
     /// The last message came from a Go server, which proposes no removals for lack of

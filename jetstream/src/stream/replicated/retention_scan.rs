@@ -59,11 +59,11 @@ impl FinishedJobs {
 }
 
 impl Stream {
-    /// Records committed acknowledgements for the reviews of a work queue, also on a follower.
+    /// Records committed acknowledgements for the reviews, also on a follower.
     pub(crate) fn record_finished(&mut self, jobs: &[StreamSequence]) {
-        if self.config.retention == RetentionPolicy::WorkQueue
-            && let Some(replica) = &mut self.replica
-        {
+        let Some(replica) = &mut self.replica else { return };
+        replica.has_seen_ack |= !jobs.is_empty();
+        if self.config.retention == RetentionPolicy::WorkQueue {
             replica.finished_jobs.record(jobs, self.store.fast_state().first_seq);
         }
     }
@@ -140,6 +140,7 @@ impl Stream {
             return false;
         }
 
+        let has_seen_ack = self.replica.as_ref().is_some_and(|replica| replica.has_seen_ack);
         let mut goes_on = true;
         let mut allowance = ALLOWANCE;
         let mut spent = 0;
@@ -173,7 +174,9 @@ impl Stream {
             // Jobs and restored messages stay while no consumer takes them yet.
             let is_restored = keeps_restored && self.is_from_backup(message.timestamp());
             let is_unwanted = is_interest && !is_taken && !is_restored;
-            if leads && !is_needed && (is_unwanted || is_taken || self.is_finished(next)) {
+            // Before any acknowledgement, a consumer has only skipped a restored message.
+            let is_consumed = is_taken && (has_seen_ack || !is_restored);
+            if leads && !is_needed && (is_unwanted || is_consumed || self.is_finished(next)) {
                 self.propose_removal(next);
             } else if !leads && is_unwanted {
                 if now.saturating_since(message.timestamp()) < GRACE {
