@@ -2,7 +2,7 @@
 
 use super::progress::Progress;
 use super::{Consumer, Turn};
-use crate::config::{ConsumerConfig, DeliverPolicy};
+use crate::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
 use crate::consumer::store::paged_map::PagedMap;
 use crate::consumer::store::state::ConsumerState;
 use crate::store::Store;
@@ -72,6 +72,9 @@ impl Consumer {
         seen: StreamSequence,
         store: &mut dyn Store,
     ) -> StoreResult<Option<ConsumerState>> {
+        // An interest stream still has what was not acknowledged, and removes what is skipped.
+        let is_interest = store.config().retention == RetentionPolicy::Interest;
+        let seen = if is_interest { StreamSequence::ZERO } else { seen };
         let starts_at_end =
             matches!(config.deliver_policy, DeliverPolicy::New | DeliverPolicy::Last);
         if !starts_at_end || store.fast_state().last_seq <= seen {

@@ -37,6 +37,8 @@ pub struct ConsumerEntry {
     pub(super) unannounced: bool,
     /// What the cluster waits for, or the consumer waits for from the cluster.
     pub(super) handover: Handover,
+    /// The consumer ran before this server started. If it has no state, it has lost it.
+    pub(crate) has_run: bool,
     /// On the leader of a replicated consumer: the proposals, and the output that waits for their
     /// commit.
     pub(super) unsent: Option<Box<Unsent>>,
@@ -72,6 +74,7 @@ impl ConsumerEntry {
             responses: ThinVec::new(),
             unannounced: false,
             handover,
+            has_run: false,
             unsent: None,
             cluster: None,
         }

@@ -499,3 +499,17 @@ fn a_full_subject_of_a_work_queue_has_room_once_its_acknowledgement_is_confirmed
         assert!((0..1_000).any(is_confirmed));
     }
 }
+
+#[test]
+fn a_durable_in_memory_gets_its_backlog_of_an_interest_stream_after_a_restart_of_all() {
+    for (replicas, policy) in [(1, "new"), (1, "last"), (3, "new"), (3, "last")] {
+        let config = json!({ "num_replicas": replicas, "retention": "interest" });
+        let mut cluster = TestCluster::with_stream(config);
+        cluster.add_consumer(json!({ "mem_storage": true, "deliver_policy": policy }));
+        cluster.fill(0..4);
+        cluster.seconds(3);
+        cluster.restart_all(false);
+        assert_eq!(cluster.content("S"), numbers(0..4), "R{replicas}, {policy}");
+        assert_eq!(cluster.consume("c", 4), numbers(0..4), "R{replicas}, {policy}");
+    }
+}

@@ -291,7 +291,11 @@ impl StreamEntry {
         leads: bool,
         cx: &mut ShardContext<'_>,
     ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
+        let recovers_backlog = leads
+            && self.stream.config().retention == RetentionPolicy::Interest
+            && self.consumers.get(id).is_some_and(|entry| entry.has_run && !entry.has_start());
         let former = &mut self.consumers.get_mut(id).ok_or(StoreError::Closed)?.consumer;
+        let created = former.created().to_timestamp();
         let state = former.committed_state().cloned();
         let encoded = former.replace_encoded(None);
         let mut store = ConsumerStore::in_memory(former.name(), former.config().clone())?;
@@ -302,7 +306,12 @@ impl StreamEntry {
             store.force_update(state, cx.now)?;
         }
         Ok(move |messages: &mut dyn Store| {
-            let mut consumer = builder.build(messages, store, None)?;
+            let start = if recovers_backlog {
+                Consumer::state_after_loss(store.config(), created, StreamSequence::ZERO, messages)?
+            } else {
+                None
+            };
+            let mut consumer = builder.build(messages, store, start)?;
             consumer.replicate(state, !leads)?;
             consumer.replace_encoded(encoded);
             Ok(consumer)

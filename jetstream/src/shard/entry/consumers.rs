@@ -253,6 +253,9 @@ impl StreamEntry {
             create(self.stream.store()).map_err(|error| not_created(name, &error, cx.out))?;
         let handover = if is_unsaved { Handover::Unsaved } else { Handover::None };
         let id = self.add_consumer(made, handover, cx);
+        if let Some(entry) = self.consumers.get_mut(id) {
+            entry.has_run = seen.is_some();
+        }
         if !is_unsaved && !has_config {
             self.store_replica_config(id, cx);
         }
