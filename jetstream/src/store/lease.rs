@@ -147,6 +147,10 @@ impl Store for LeasedStore {
         self.store.with(|store| store.removal_waits()).unwrap_or_default()
     }
 
+    fn is_taken_over(&self) -> bool {
+        self.store.with(|store| store.is_taken_over()).unwrap_or_default()
+    }
+
     fn keeps_removals(&self) -> bool {
         self.store.with(|store| store.keeps_removals()).unwrap_or(true)
     }

@@ -382,6 +382,11 @@ pub trait Store: Send {
     /// Panics when an invariant of the store does not hold. It may visit every message.
     fn check_invariants(&self) {}
 
+    /// Whether the store was opened as a clean stop of a Go server or of version 0.1.0 left it.
+    fn is_taken_over(&self) -> bool {
+        false
+    }
+
     /// Whether removals are still persisted while the store cannot accept messages.
     fn keeps_removals(&self) -> bool {
         true

@@ -99,6 +99,11 @@ pub(super) fn recover(
         // Another server has unpacked the backup.
         through = last;
     }
+    if entry.is_starting() && entry.stream.store().is_taken_over() {
+        // That server has recorded nothing, and its clean stop has interrupted nothing.
+        let is_interest = entry.stream.config().retention == RetentionPolicy::Interest;
+        through = through.max(if is_interest { last } else { delivered.min(last) });
+    }
 
     // A reset beyond the stream's end may have been taken back.
     entry.sync.kept.through = through.min(last.max(delivered));
@@ -226,10 +231,12 @@ fn wanted(entry: &StreamEntry) -> Option<Record> {
 
 #[cfg(test)]
 mod tests {
-    use crate::disk::{Disk, SimDisk};
+    use crate::disk::{Disk, Durability, SimDisk};
     use crate::shard::tests::Bench;
     use crate::shard::tests::crash_points::interrupt_everywhere;
     use crate::shard::tests::test_server::TestServer;
+    use crate::store::file::index_db::IndexFile;
+    use crate::store::file::record::NamedHash;
     use serde_json::{Value, json};
     use std::sync::Arc;
 
@@ -326,6 +333,27 @@ mod tests {
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", json!({"name": "c", "ack_policy": "explicit", "mem_storage": true}));
         server.publish_many("S", 3);
+        server.restart();
+        assert_eq!(server.messages("S"), 3);
+    }
+
+    #[test]
+    fn starts_after_a_server_that_writes_no_record_remove_nothing() {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "S", "retention": "interest"}));
+        server.consumer("S", durable("memory", true));
+        server.publish_many("S", 3);
+        server.down_while(|disk| {
+            let dir = std::path::Path::new("/js/$G/streams/S");
+            disk.remove_file(&dir.join("kept.db")).expect("a record");
+            let (path, hash) = (dir.join("msgs/index.db"), NamedHash::new("S"));
+            let own = disk.read(&path).expect("an index");
+            let own = IndexFile::open(&own, &hash, None).expect("it is sound");
+            let mut file = IndexFile { has_all_tombstones: false, ..own }.encode();
+            file.extend(hash.sum(&file));
+            disk.write_atomic(&path, &file, Durability::Synced).expect("the disk works");
+        });
+        assert_eq!(server.messages("S"), 3);
         server.restart();
         assert_eq!(server.messages("S"), 3);
     }

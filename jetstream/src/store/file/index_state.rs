@@ -13,6 +13,8 @@ pub(super) struct IndexState {
     /// Oldest first.
     tails: Vec<Checksum>,
     is_stale: bool,
+    /// The store was opened from a current index of a Go server or of version 0.1.0.
+    pub(super) was_foreign: bool,
 }
 
 impl IndexState {

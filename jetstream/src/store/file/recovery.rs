@@ -178,6 +178,7 @@ impl FileStore {
             Ok(index) => {
                 self.set_aside_unlisted(&numbers)?;
                 if self.may_lack_tombstones(&index) {
+                    self.index.was_foreign = true;
                     self.complete_tombstones()?;
                 }
             }

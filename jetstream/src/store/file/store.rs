@@ -86,6 +86,10 @@ impl Store for FileStore {
         FileStore::check_invariants(self);
     }
 
+    fn is_taken_over(&self) -> bool {
+        self.index.was_foreign
+    }
+
     fn keeps_removals(&self) -> bool {
         self.unmarked.is_empty() && (self.failed.is_none() || self.failed.can_retry())
     }
