@@ -37,6 +37,8 @@ pub struct ConsumerEntry {
     pub(super) unannounced: bool,
     /// What the cluster waits for, or the consumer waits for from the cluster.
     pub(super) handover: Handover,
+    /// The consumer ran before this server started. If it has no state, it has lost it.
+    pub(crate) has_run: bool,
     /// On the leader of a replicated consumer: the proposals, and the output that waits for their
     /// commit.
     pub(super) unsent: Option<Box<Unsent>>,
@@ -72,6 +74,7 @@ impl ConsumerEntry {
             responses: ThinVec::new(),
             unannounced: false,
             handover,
+            has_run: false,
             unsent: None,
             cluster: None,
         }
@@ -109,7 +112,7 @@ pub struct ConsumerSet {
     by_name: BTreeMap<String, ConsumerId>,
     /// The consumers that serve mirrors and sources.
     direct: BTreeSet<ConsumerId>,
-    /// The durable consumers with `mem_storage`.
+    /// The clients' consumers with `mem_storage`.
     volatile: BTreeSet<ConsumerId>,
     filters: FilterIndex<ConsumerId>,
     /// The consumers that may hold deliveries which their filters do not match any more.
@@ -138,7 +141,7 @@ impl ConsumerSet {
         if config.direct {
             self.direct.insert(id);
         }
-        if config.mem_storage && config.is_durable() {
+        if config.mem_storage && !config.direct {
             self.volatile.insert(id);
         }
         self.filters.insert(id, config);
@@ -198,7 +201,7 @@ impl ConsumerSet {
         &self.direct
     }
 
-    /// Whether a durable consumer has `mem_storage`.
+    /// Whether a client's consumer has `mem_storage`.
     pub(crate) fn has_volatile(&self) -> bool {
         !self.volatile.is_empty()
     }
