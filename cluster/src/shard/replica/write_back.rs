@@ -15,7 +15,10 @@ use std::collections::btree_map::Entry;
 
 /// Syncs begin when all shards together have reserved this much.
 const SYNC_BYTES: usize = 2 << 20;
-const _: () = assert!(SYNC_BYTES <= MAX_BYTES);
+/// A store that holds this much waits for its own sync. If that hangs, the rest of the budget still
+/// has room for the largest job of a log.
+const SHARE_BYTES: usize = MAX_BYTES / 3;
+const _: () = assert!(SYNC_BYTES <= SHARE_BYTES);
 
 /// The reservations of one shard's stores.
 #[derive(Default)]
@@ -31,12 +34,19 @@ pub(super) struct WriteBack {
 impl WriteBack {
     /// Whether any replica has had to wait, and has not gone on yet.
     pub(super) fn has_requests(&self) -> bool {
-        !self.requested.is_empty()
+        !self.requested.is_empty() || self.syncing.keys().any(|it| self.has_full_share(*it))
     }
 
     /// Whether a replica must still wait.
     pub(super) fn holds_back(&self, stream: StreamId) -> bool {
         self.requested.get(&stream).is_some_and(|it| !it.is_granted())
+            || self.has_full_share(stream)
+    }
+
+    fn has_full_share(&self, stream: StreamId) -> bool {
+        let stored = self.stored.get(&stream).map_or(0, Reservation::bytes);
+        let syncing = self.syncing.get(&stream).map_or(0, |(_, it)| it.bytes());
+        stored + syncing >= SHARE_BYTES
     }
 
     /// The requests that are granted, and not used yet.
@@ -56,6 +66,10 @@ impl WriteBack {
 pub(super) fn reserve(stream: StreamId, bytes: usize, cx: &mut ClusterContext<'_>) -> bool {
     let budget = &cx.shards.shared().write_budget;
     let state = &mut cx.work.write_back;
+    if state.has_full_share(stream) {
+        return false;
+    }
+
     let earlier = state.requested.remove(&stream).filter(|it| it.bytes() >= bytes);
     let reservation = earlier.unwrap_or_else(|| budget.reserve(bytes));
     if !reservation.is_granted() {
@@ -130,20 +144,19 @@ mod tests {
         (all, unsynced)
     }
 
-    /// A catch-up used to sync only at its end. These messages are tiny on the route.
-    #[test]
-    fn a_refill_has_at_most_16_mib_unsynced() {
+    /// The second server refills `streams` while its disk hangs. The messages are tiny on the route.
+    fn with_hung_refills(streams: &[&str]) -> TestCluster {
         let profiles = vec![Profile { shards: 2, ..Profile::default() }; 2];
         let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
         let body = "x".repeat(MESSAGE_BYTES);
-        for name in STREAMS {
+        for &name in streams {
             let placement = json!({ "tags": ["s0"] });
             cluster.add_stream(json!({ "name": name, "num_replicas": 1, "placement": placement }));
             cluster.send_all(&[(name, "", body.as_str()); 40]);
             cluster.update(name, json!({ "placement": null }));
         }
         cluster.mute(&["$JSC.SYNC."]);
-        for name in STREAMS {
+        for &name in streams {
             cluster.update(name, json!({ "num_replicas": 2 }));
         }
         cluster.seconds(2);
@@ -152,6 +165,23 @@ mod tests {
         cluster.transit().hung_until.insert(1, until);
         cluster.mute(&[]);
         cluster.seconds(4);
+        cluster
+    }
+
+    #[test]
+    fn a_store_whose_sync_hangs_leaves_half_of_the_budget_to_others() {
+        let mut cluster = with_hung_refills(&["S"]);
+        let budget = cluster.inside(1, "S", |_, cx| cx.shards.shared().write_budget.clone());
+        assert!(budget.reserve(MAX_BYTES / 2).is_granted(), "{} are reserved", budget.demand());
+
+        cluster.converge();
+        assert_eq!(stored(&mut cluster), (40, 0));
+    }
+
+    /// A catch-up used to sync only at its end.
+    #[test]
+    fn a_refill_has_at_most_16_mib_unsynced() {
+        let mut cluster = with_hung_refills(&STREAMS);
         let (_, unsynced) = stored(&mut cluster);
         let bytes = unsynced * MESSAGE_BYTES as u64;
         assert!((4 << 20..=16 << 20).contains(&bytes), "{bytes} bytes are unsynced");
