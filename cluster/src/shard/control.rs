@@ -121,7 +121,7 @@ impl ClusterState {
         match subject.rsplit_once('.').unwrap_or_default() {
             (_, "RESULT") => {
                 if let Ok(report) = serde_json::from_slice::<Report>(payload) {
-                    report.handle(cx);
+                    report.handle(&mut self.failed_creations, cx);
                 }
             }
             (_, "RECONCILE") => {

@@ -118,6 +118,7 @@ pub(crate) struct ClusterState {
     // These work on the meta shard.
     reconciler: Reconciler,
     legacy_leaders: LegacyLeaders,
+    failed_creations: meta::results::FailedCreations,
     meta_snapshots: MetaSnapshots,
     servers: Servers,
     foreign_peers: ForeignPeers,
@@ -489,6 +490,7 @@ impl ClusterState {
             next_to_apply: GroupId::default(),
             reconciler: Reconciler::default(),
             legacy_leaders: LegacyLeaders::default(),
+            failed_creations: meta::results::FailedCreations::default(),
             meta_snapshots: MetaSnapshots::default(),
             servers: Servers::default(),
             foreign_peers: ForeignPeers::default(),

@@ -84,6 +84,7 @@ impl Failures {
         report[field] = json!({ "type": kind, "error": error });
         report["is_update"] = is_update.into();
         report["group"] = reply.group.into();
+        report["peer"] = json!(cx.own.0);
         cx.out.send_system(subject, report.to_string().as_bytes());
     }
 

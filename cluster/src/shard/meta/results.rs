@@ -4,9 +4,11 @@
 //! removes the asset if it was only just created, so that a failed request leaves nothing behind. A
 //! new stream that found no room is first retried in the clusters farther from its client.
 //!
-//! Invariant: a report removes only an asset that is new or being restored.
+//! Invariant: a report removes only an asset that is being restored, or is new and has failed on
+//! so many peers that no quorum is left. A quorum may have acknowledged messages already.
 
 use crate::meta::assignment::StreamAssignment;
+use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
@@ -15,6 +17,7 @@ use jetstream::shard::Level;
 use jetstream::util::time::DateTime;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// An asset that fails within this time after its creation is removed.
 const NEW_FOR: Time = Time::from_secs(5);
@@ -31,6 +34,31 @@ pub(crate) struct Report {
     is_update: bool,
     /// The group of the stream that failed. The Go server does not send it.
     group: String,
+    /// The server that failed. The Go server and our version 0.1.0 do not send it.
+    peer: Option<[u8; 8]>,
+}
+
+/// The failures that were reported for new groups, by their names. Each counts for [`NEW_FOR`].
+#[derive(Default)]
+pub(crate) struct FailedCreations(BTreeMap<String, FailedPeers>);
+
+struct FailedPeers {
+    since: Time,
+    peers: Vec<Option<[u8; 8]>>,
+}
+
+impl FailedCreations {
+    /// Records the failure of a peer, and returns whether the others are still a quorum. Each report
+    /// without a sender counts as that of another peer.
+    fn leaves_quorum(&mut self, group: &Group, peer: Option<[u8; 8]>, now: Time) -> bool {
+        self.0.retain(|_, it| now < it.since + NEW_FOR);
+        let first = FailedPeers { since: now, peers: Vec::new() };
+        let failed = &mut self.0.entry(group.name.clone()).or_insert(first).peers;
+        if peer.is_none() || !failed.contains(&peer) {
+            failed.push(peer);
+        }
+        2 * failed.len() < group.peers.len()
+    }
 }
 
 impl Report {
@@ -55,7 +83,7 @@ impl Report {
     }
 
     /// Handles a failure report on the meta leader.
-    pub(crate) fn handle(self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn handle(self, creations: &mut FailedCreations, cx: &mut ClusterContext<'_>) {
         let Some(stream) = cx.meta.planned().stream(&self.account, &self.stream) else {
             return;
         };
@@ -75,6 +103,13 @@ impl Report {
             if !self.is_update && !group.is_empty() && *group != failed.group.name {
                 return;
             }
+            // The group's leader answers the client, and the peer that failed tries again.
+            if is_new(failed.created)
+                && !self.is_about_restore(failed)
+                && creations.leaves_quorum(&failed.group, self.peer, cx.time)
+            {
+                return;
+            }
             if is_new(failed.created) && self.lacks_room() && place_farther(failed, cx) {
                 return;
             }
@@ -85,6 +120,10 @@ impl Report {
             (failed.reply.clone(), removes.then_some(Op::RemoveStream(removal)))
         } else {
             let Some(failed) = stream.consumers.get(&self.consumer) else { return };
+            if is_new(failed.created) && creations.leaves_quorum(&failed.group, self.peer, cx.time)
+            {
+                return;
+            }
             let mut removal = (**failed).clone();
             let reply = std::mem::take(&mut removal.reply);
             (reply, is_new(failed.created).then_some(Op::RemoveConsumer(removal)))
@@ -129,6 +168,28 @@ fn place_farther(failed: &StreamAssignment, cx: &mut ClusterContext<'_>) -> bool
 mod tests {
     use super::*;
     use crate::shard::tests::fixtures;
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    #[test]
+    fn a_new_asset_is_removed_only_when_no_quorum_is_left() {
+        for (kind, consumer) in [("STREAM", ""), ("CONSUMER", "c")] {
+            let mut cluster = TestCluster::new(3);
+            cluster.try_stream(json!({ "name": "S", "num_replicas": 3 }));
+            cluster.add_consumer(json!({}));
+            let subject = format!("$SYS.JSC.{kind}.ASSIGNMENT.RESULT");
+            for (peer, stays) in [([1_u8; 8], true), ([1; 8], true), ([2; 8], false)] {
+                let report =
+                    json!({ "account": "A", "stream": "S", "consumer": consumer, "peer": peer });
+                cluster.publish_as_system(0, &subject, "", report.to_string().as_bytes());
+                cluster.run_for(std::time::Duration::from_millis(500));
+                assert_eq!(
+                    cluster.assignments().consumer("A", "S", "c").is_some(),
+                    stays,
+                    "{kind}"
+                );
+            }
+        }
+    }
 
     #[test]
     fn only_errors_of_resources_send_a_stream_to_another_cluster() {

@@ -201,8 +201,9 @@ fn other_clusters_are_preferred_by_their_distance() {
 }
 
 #[test]
-fn a_stream_that_one_of_its_servers_refuses_is_not_created() {
+fn a_stream_that_most_of_its_servers_refuse_is_not_created() {
     let mut profiles = vec![Profile::default(); 3];
+    profiles[1].limits = None;
     profiles[2].limits = None;
     let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
     cluster.make_meta_leader(0);
