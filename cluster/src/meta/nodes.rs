@@ -227,8 +227,8 @@ impl Nodes {
         self.get(peer).is_some_and(|node| node.online)
     }
 
-    /// Whether other servers should get new work, because this one's disk hangs or it lacks the
-    /// route to a server that runs.
+    /// Whether other servers should get new work, because this one's disk hangs or fails reads, or
+    /// it lacks the route to a server that runs.
     pub fn is_impaired(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.impaired_at.is_some())
     }

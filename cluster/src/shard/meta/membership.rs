@@ -230,7 +230,7 @@ impl Servers {
 }
 
 /// Tells all servers, this one too, that a server is impaired.
-pub(super) fn report_impaired(peer: PeerId, cx: &mut ClusterContext<'_>) {
+pub(crate) fn report_impaired(peer: PeerId, cx: &mut ClusterContext<'_>) {
     cx.nodes.mark_impaired(peer, cx.time);
     cx.out.send_system(IMPAIRED_SUBJECT, &peer.0);
 }

@@ -9,6 +9,7 @@
 use super::StreamReplica;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
+use crate::shard::meta::membership::report_impaired;
 use crate::shard::replica::{checks, stream_drains};
 use jetstream::shard::Level;
 use jetstream::store::Store;
@@ -24,6 +25,8 @@ const LASTING_AFTER: u32 = 3;
 /// hand-over, because the others may be unable to read too, and publishers need a leader.
 const MIN_TENURE: Time = Time::from_secs(1);
 const MAX_TENURE: Time = Time::from_secs(60);
+/// How often the server is reported as impaired, however many of its replicas cannot read.
+const REPORT_INTERVAL: Time = Time::from_millis(250);
 
 /// A failed read, until a retry succeeds.
 pub(super) struct ReadFailure {
@@ -52,6 +55,14 @@ impl StreamReplica {
                 (Level::Warn, "cannot read some of its messages: other replicas take over")
             };
             cx.out.log(level, &format!("JetStream stream {} {state}", self.label()));
+        }
+
+        // Watchers have no other replica to take over, so they must move and stay away.
+        if self.cannot_read()
+            && let Some(own) = cx.nodes.get(cx.own)
+            && own.impaired_at.is_none_or(|at| at + REPORT_INTERVAL <= cx.time)
+        {
+            report_impaired(cx.own, cx);
         }
 
         let elected_at = self.progress.elected_at;
@@ -145,6 +156,11 @@ mod tests {
             assert_eq!(seen, payloads(), "{reader}");
             let subjects = cluster.subjects_of(0, false);
             assert!(!subjects.iter().any(|it| it.contains("DIRECT.GET.S")), "{subjects:?}");
+            for name in ["u", "v", "w"] {
+                cluster
+                    .add_consumer(json!({ "name": name, "ack_policy": "none", "num_replicas": 1 }));
+                assert_ne!(cluster.leader(&format!("S.{name}")), 0, "{reader}");
+            }
 
             cluster.disk(0).end_outage();
             cluster.wait_until("a retry", |cluster| cluster.health_problem(0).is_none());
