@@ -58,7 +58,7 @@ impl FrozenMessages for FrozenBlocks {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.are_kept => {
                     Ok(VecDeque::new())
                 }
-                Err(error) => return Err(super::disk_error("read", &block.path, &error)),
+                Err(error) => Err(super::disk_error("read", &block.path, &error)),
             };
             let is_whole = found.as_ref().is_ok_and(|it| it.len() as u64 == block.live_messages);
             if !is_whole {

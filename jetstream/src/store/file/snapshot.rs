@@ -132,6 +132,7 @@ impl Archive {
                         self.incomplete = true;
                     }
                     Err(error) => {
+                        self.suspects.report(index);
                         self.fail(&format!("Could not read message block [{index}]: {error}"));
                     }
                 }

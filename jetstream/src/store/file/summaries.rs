@@ -313,7 +313,8 @@ impl FileStore {
             }
             _ => {
                 let path = self.paths.block(block.index);
-                let content = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash)?;
+                let content = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash)
+                    .inspect_err(|_| self.maintenance.suspects.report(block.index))?;
                 if content.damage.is_some() {
                     self.maintenance.suspects.report(block.index);
                     return Ok(None);

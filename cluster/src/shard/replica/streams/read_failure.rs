@@ -136,11 +136,15 @@ mod tests {
     /// The leader stayed, and was healthy, while its readers stood still beside two sound replicas.
     #[test]
     fn whichever_reader_meets_an_unreadable_block_the_other_replicas_take_over() {
-        for reader in ["consumer", "get", "catch-up", "scrub"] {
+        for reader in ["consumer", "get", "backup", "catch-up", "scrub"] {
             let mut cluster = with_unreadable_leader();
             match reader {
                 "consumer" => assert!(cluster.fetch("c", 1).is_empty()),
                 "get" => get(&mut cluster),
+                "backup" => {
+                    cluster.subscribe(0, "backup");
+                    cluster.ask(0, "$JS.API.STREAM.SNAPSHOT.S", r#"{"deliver_subject":"backup"}"#);
+                }
                 "catch-up" => {
                     cluster.wipe(2);
                     cluster.start(2);
