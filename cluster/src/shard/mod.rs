@@ -63,6 +63,7 @@ use meta::foreign_cluster::{ForeignPeers, Verdict};
 use meta::legacy_leaders::LegacyLeaders;
 use meta::membership::Servers;
 use meta::reconcile::Reconciler;
+use meta::results::FailedCreations;
 pub use meta::snapshots::MetaCompaction;
 use meta::snapshots::MetaSnapshots;
 pub use monitor::findings::Availability;
@@ -118,7 +119,7 @@ pub(crate) struct ClusterState {
     // These work on the meta shard.
     reconciler: Reconciler,
     legacy_leaders: LegacyLeaders,
-    failed_creations: meta::results::FailedCreations,
+    failed_creations: FailedCreations,
     meta_snapshots: MetaSnapshots,
     servers: Servers,
     foreign_peers: ForeignPeers,
@@ -490,7 +491,7 @@ impl ClusterState {
             next_to_apply: GroupId::default(),
             reconciler: Reconciler::default(),
             legacy_leaders: LegacyLeaders::default(),
-            failed_creations: meta::results::FailedCreations::default(),
+            failed_creations: FailedCreations::default(),
             meta_snapshots: MetaSnapshots::default(),
             servers: Servers::default(),
             foreign_peers: ForeignPeers::default(),
