@@ -15,7 +15,8 @@ use crate::util::time::Timestamp;
 /// What a store does with messages that are older than its `max_age`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum AgeRule {
-    /// The store keeps old messages: the age may have been raised without its knowledge.
+    /// The store keeps old messages: the leader decides, or the age may have been raised without
+    /// its knowledge.
     #[default]
     Keep,
     /// The store reports old messages with [`StoreEffect::ProposeExpiry`]. A leader of an earlier

@@ -1,7 +1,7 @@
-//! Replicated consumers while wall clocks are set. Their logs and snapshots carry the times of the
+//! Streams and consumers while wall clocks are set. Their logs and snapshots carry the times of the
 //! leader's clock.
 
-use super::script::{SECOND, text};
+use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
 use jetstream::util::clock::WallClock;
 use jetstream::util::time::Timestamp;
@@ -69,5 +69,19 @@ fn logs_and_snapshots_of_a_clock_that_was_ahead_delay_no_redelivery() {
         (0..3).for_each(|server| cluster.start(server));
         cluster.seconds(12);
         assert_waits_keep_their_length(&mut cluster);
+    }
+}
+
+#[test]
+fn a_follower_whose_clock_is_past_the_age_keeps_its_messages() {
+    for storage in ["file", "memory"] {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "storage": storage, "max_age": 3_600 * SECOND }));
+        cluster.fill(0..10);
+        cluster.take_down(2);
+        cluster.clocks_ahead.insert(2, Duration::from_secs(7_200));
+        cluster.start(2);
+        cluster.seconds(30);
+        assert_eq!(cluster.content("S"), numbers(0..10), "{storage}");
     }
 }

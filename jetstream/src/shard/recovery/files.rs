@@ -131,8 +131,7 @@ impl Files {
 
     /// A clone that opens the stores of replicas.
     fn for_replica(&self) -> Files {
-        let age_rule = if self.has_stale_assignments { AgeRule::Keep } else { AgeRule::Propose };
-        Files { age_rule, ..self.clone() }
+        Files { age_rule: AgeRule::Keep, ..self.clone() }
     }
 
     pub(crate) fn set_stale_assignments(&mut self, are_stale: bool) {

@@ -311,18 +311,10 @@ impl FileStore {
 
     /// Removes what has expired while the store was closed, before anybody can read it.
     pub(super) fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
-        let rule = self.expiry.age.rule();
-        let until = match rule {
-            _ if self.config.subject_delete_marker_ttl > 0 => return Ok(()),
-            AgeRule::Keep => return Ok(()),
-            AgeRule::Propose => now.saturating_sub(ttl::MAX_OVERDUE),
-            AgeRule::Remove => now,
-        };
-
-        self.expiry.set_age_rule(AgeRule::Remove);
-        let expired = self.expire_by_age(until, &mut { usize::MAX });
-        self.expiry.set_age_rule(rule);
-        expired.map(drop)
+        if self.config.subject_delete_marker_ttl > 0 || self.expiry.age.rule() != AgeRule::Remove {
+            return Ok(());
+        }
+        self.expire_by_age(now, &mut { usize::MAX }).map(drop)
     }
 
     /// Whether the stream decides about a message that has expired at `expiry`.

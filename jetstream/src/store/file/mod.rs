@@ -158,7 +158,7 @@ pub struct FileStoreOptions {
     /// that ends there, opening it needs no sync, even without an index file.
     pub synced_through: Option<StreamSequence>,
     /// The rule until [`Store::set_age_rule`](crate::store::Store::set_age_rule). With
-    /// [`AgeRule::Propose`], opening removes the messages that are long overdue.
+    /// [`AgeRule::Remove`], opening removes the messages that are too old.
     pub age_rule: AgeRule,
 }
 

@@ -23,6 +23,7 @@ use crate::meta::assignment::StreamAssignment;
 use crate::raft::types::{Entry, EntryKind, Index, PeerId, Term};
 use crate::raft::{Raft, State, Time};
 use crate::shard::ClusterContext;
+use crate::shard::assets::parked_pulls::keeps_pulls;
 use crate::shard::groups::GroupEvent;
 use apply::Progress;
 use bytes::Bytes;
@@ -454,7 +455,7 @@ impl StreamReplica {
     }
 
     /// What the store may do with messages past `max_age`: nothing while it may have missed an
-    /// update.
+    /// update, or follows a leader that proposes expiry. This server's clock may be wrong.
     fn age_rule(&mut self, is_current: bool, cx: &ClusterContext<'_>) -> AgeRule {
         let is_confirmed = cx.shards.view().leader.is_some()
             && checks::trusts_assignments(false, cx)
@@ -475,8 +476,11 @@ impl StreamReplica {
             AgeRule::Keep
         } else if self.is_led_by_go_server(cx) {
             AgeRule::Remove
-        } else {
+        } else if self.leader.is_some_and(|it| cx.has_extensions(it) && !keeps_pulls(it, cx)) {
+            // Version 0.1 proposes no expiry.
             AgeRule::Propose
+        } else {
+            AgeRule::Keep
         }
     }
 
