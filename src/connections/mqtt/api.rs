@@ -100,6 +100,11 @@ pub(crate) fn purge(stream: &str, filter: &str) -> Request {
     request("SU", format!("STREAM.PURGE.{stream}"), json(&json!({"filter": filter})))
 }
 
+/// Requests a consumer's info.
+pub(crate) fn consumer_info(stream: &str, name: &str) -> Request {
+    request("CL", format!("CONSUMER.INFO.{stream}.{name}"), Vec::new())
+}
+
 /// Creates a durable consumer, or updates the existing one.
 pub(crate) fn create_consumer(stream: &str, config: &ConsumerConfig) -> Request {
     #[derive(Serialize)]

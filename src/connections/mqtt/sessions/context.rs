@@ -31,6 +31,8 @@ pub(super) enum Purpose {
     Remove,
     /// Waiting until a stream has received what this server published before.
     Barrier,
+    /// Looking up a consumer of the record, by its index among the needed ones.
+    Verify(usize),
     /// Creating a consumer, by its index among the needed ones.
     Create(usize),
     /// Listing the subjects of retained messages for a filter.

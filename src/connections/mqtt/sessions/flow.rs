@@ -49,6 +49,7 @@ struct Needed {
     /// from group and filter.
     sid: String,
     config: ConsumerConfig,
+    stream: &'static str,
     is_new: bool,
     refused: Option<String>,
 }
@@ -207,6 +208,15 @@ impl Flow {
                     && !gone.into_iter().any(|code| failure.is(code))
                 {
                     self.fail(format!("unable to remove what the session had: {failure}"));
+                }
+            }
+            Purpose::Verify(at) => {
+                // Other failures, as during an election, do not show that the consumer is gone.
+                if response.is_err_and(|failure| failure.is(code::CONSUMER_NOT_FOUND))
+                    && let Some(needed) = self.needed.get(at)
+                {
+                    let request = api::create_consumer(needed.stream, &needed.config);
+                    self.ask(context, Purpose::Create(at), request);
                 }
             }
             Purpose::Create(at) => {
@@ -372,6 +382,13 @@ impl Flow {
                 FlowStep::Continue
             }
             JobPhase::Prepared => {
+                // The session's other subscriptions work, so the client is admitted.
+                let needed = std::mem::take(&mut self.needed);
+                if let Some(failure) = needed.into_iter().find_map(|needed| needed.refused) {
+                    let id = &connect.client_id;
+                    let text = format!("Unable to restore a consumer of session {id:?}: {failure}");
+                    context.effect(Effect::Log(super::Level::Warn, text));
+                }
                 self.save(context);
                 FlowStep::Continue
             }
@@ -392,11 +409,16 @@ impl Flow {
             Some(record) if resumes(connect, &record, context.now) => {
                 self.present = true;
                 let shared = shared_consumers(&record, context.settings.consumers);
-                for consumer in
-                    record.cons.values().chain(&shared).filter(|c| c.inactive_threshold > 0)
-                {
-                    // The consumer may have expired while the client was offline.
-                    self.need(context, None, String::new(), consumer.clone(), MESSAGES);
+                let messages = record.cons.values().chain(&shared).map(|it| (it, MESSAGES));
+                let releases = record.pubrel.iter().map(|it| (it, RELEASES));
+                for (consumer, stream) in messages.chain(releases) {
+                    if consumer.inactive_threshold > 0 {
+                        // The consumer may have expired while the client was offline.
+                        self.need(context, None, String::new(), consumer.clone(), stream);
+                    } else if consumer.mem_storage && context.settings.replicas <= 1 {
+                        // The server may have restarted. A cluster restores its consumers itself.
+                        self.verify(context, None, String::new(), consumer.clone(), stream);
+                    }
                 }
                 record
             }
@@ -477,12 +499,31 @@ impl Flow {
         filter: Option<usize>,
         sid: String,
         config: ConsumerConfig,
-        stream: &str,
+        stream: &'static str,
     ) {
         let request = api::create_consumer(stream, &config);
         let at = self.needed.len();
-        self.needed.push(Needed { filter, sid, config, is_new: true, refused: None });
+        self.needed.push(Needed { filter, sid, config, stream, is_new: true, refused: None });
         self.ask(context, Purpose::Create(at), request);
+    }
+
+    /// Creates a consumer of the record again if it is gone. It is looked up first, because in a
+    /// cluster every creation is a proposal to the meta group.
+    fn verify(
+        &mut self,
+        context: &mut SessionContext,
+        filter: Option<usize>,
+        sid: String,
+        config: ConsumerConfig,
+        stream: &'static str,
+    ) {
+        // A packet may repeat a filter any number of times.
+        if !self.needed.iter().any(|needed| needed.config.durable_name == config.durable_name) {
+            let at = self.needed.len();
+            let request = api::consumer_info(stream, &config.durable_name);
+            self.ask(context, Purpose::Verify(at), request);
+        }
+        self.needed.push(Needed { filter, sid, config, stream, is_new: false, refused: None });
     }
 
     fn subscribe(
@@ -594,7 +635,10 @@ impl Flow {
             }
 
             let awaits_release = self.needed.iter().any(|needed| needed.filter.is_none());
-            if wanted.qos == 2 && record.pubrel.is_none() && !awaits_release {
+            let needs_release = wanted.qos == 2 && !awaits_release;
+            if needs_release && let Some(config) = &record.pubrel {
+                self.verify(context, None, String::new(), config.clone(), RELEASES);
+            } else if needs_release {
                 match budget.admit(settings.max_ack_pending) {
                     Ok(_) => {
                         let config = settings.releases(self.hash);
@@ -610,10 +654,7 @@ impl Flow {
             for (sid, subject) in parts(&wanted.filter) {
                 let twice = self.needed.iter().any(|needed| needed.sid == sid);
                 if let Some(config) = record.cons.get(&sid) {
-                    let config = config.clone();
-                    let filter = Some(at);
-                    let there = Needed { filter, sid, config, is_new: false, refused: None };
-                    self.needed.push(there);
+                    self.verify(context, Some(at), sid, config.clone(), MESSAGES);
                 } else if !twice {
                     let own = match budget.admit(max_ack_pending) {
                         Ok(max_ack_pending) => ConsumerSettings { max_ack_pending, ..settings },
@@ -658,7 +699,7 @@ impl Flow {
         }
 
         for needed in needed {
-            let Needed { filter, sid, config, is_new, refused } = needed;
+            let Needed { filter, sid, config, is_new, refused, .. } = needed;
             let Some(at) = filter else {
                 if refused.is_none() {
                     record.pubrel = Some(config);

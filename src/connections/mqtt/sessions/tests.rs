@@ -128,6 +128,10 @@ impl Streams {
                 messages.retain(|_, (at, ..)| *at != sequence);
                 json!({"success": true})
             }
+            ["CONSUMER", "INFO", _, name] => match self.consumers.get(name) {
+                Some(config) => json!({"name": name, "config": config}),
+                None => refusal(10014),
+            },
             ["CONSUMER", "DURABLE", "CREATE", _, name] => {
                 self.consumers.insert(name.to_owned(), body["config"].clone());
                 json!({"name": name, "config": body["config"]})
@@ -327,6 +331,37 @@ fn a_clean_session_takes_its_consumers_with_it() {
     assert_eq!(world.streams.consumers.len(), 2, "one of them for PUBREL");
     world.leave(1, "sub", Leave { ends: true, has_consumers: true, ..Leave::default() });
     assert!(world.streams.consumers.is_empty() && world.streams.record("sub").is_none());
+}
+
+/// A session trusted its record, and received nothing after an expiry, a restart or a deletion.
+#[test]
+fn lost_consumers_are_created_again() {
+    for (memory, inactive_threshold) in [(false, 1), (true, 0), (false, 0)] {
+        for qos in [1, 2] {
+            let mut world = World::new();
+            let consumers = ConsumerSettings { memory, inactive_threshold, ..settings().consumers };
+            world.sessions.set_consumers(consumers);
+            world.connect(1, "sub", false);
+            world.subscribe(1, "sub", &[("foo.>", qos)]);
+            world.leave(1, "sub", Leave::default());
+            let lost = std::mem::take(&mut world.streams.consumers);
+
+            world.connect(2, "sub", false);
+            if memory || inactive_threshold > 0 {
+                assert_eq!(world.streams.consumers, lost);
+            }
+
+            world.streams.consumers.clear();
+            world.subscribe(2, "sub", &[("foo.>", qos)]);
+            assert_eq!(world.streams.consumers, lost);
+
+            world.streams.consumers.clear();
+            world.streams.refuses = Some("CONSUMER.DURABLE.CREATE");
+            world.told();
+            world.subscribe(2, "sub", &[("foo.>", qos)]);
+            assert!(world.granted()[0].refused.is_some());
+        }
+    }
 }
 
 #[test]
