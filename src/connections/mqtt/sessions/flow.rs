@@ -72,6 +72,8 @@ pub(super) struct Flow {
     has_requested_takeover: bool,
     conflicts: u8,
     needed: Vec<Needed>,
+    /// Stream and name of the new consumers, which nobody owns until the record is stored.
+    created: Vec<(&'static str, String)>,
     granted: Vec<Granted>,
     found: Vec<bool>,
     retaining: RetainedMessages,
@@ -94,6 +96,11 @@ fn resumes(connect: &Connect, record: &Record, now: u64) -> bool {
     !connect.start_clean && !record.clean && !record.mqtt5.is_expired(now)
 }
 
+/// Whether a record was refused because another one was stored since it was loaded.
+fn is_conflict(failure: &Failure) -> bool {
+    failure.is(code::WRONG_LAST_SEQUENCE) || failure.is(code::WRONG_LAST_SEQUENCE_PENDING)
+}
+
 impl Flow {
     pub(super) fn new(hash: IdHash, job: Job) -> Flow {
         Flow {
@@ -109,6 +116,7 @@ impl Flow {
             has_requested_takeover: false,
             conflicts: 0,
             needed: Vec::new(),
+            created: Vec::new(),
             granted: Vec::new(),
             found: Vec::new(),
             retaining: RetainedMessages::default(),
@@ -186,15 +194,17 @@ impl Flow {
                 Ok(Some(sequence)) => self.sequence = sequence,
                 Ok(None) => self.fail("invalid pub ack response".to_owned()),
                 Err(failure)
-                    if (failure.is(code::WRONG_LAST_SEQUENCE)
-                        || failure.is(code::WRONG_LAST_SEQUENCE_PENDING))
+                    if is_conflict(&failure)
                         && matches!(self.job.work, Task::Connect(_))
                         && self.conflicts < MAX_CONFLICTS =>
                 {
                     self.conflicts += 1;
                     self.load_again();
                 }
-                Err(failure) => self.fail(failure.to_string()),
+                Err(failure) => {
+                    self.roll_back(&failure, context);
+                    self.fail(failure.to_string());
+                }
             },
             Purpose::Barrier => {}
             Purpose::Remove => {
@@ -234,6 +244,20 @@ impl Flow {
 
         self.open -= 1;
         self.is_ready = self.open == 0 || self.stage == JobPhase::Retaining;
+    }
+
+    /// Deletes the consumers that were created for a record that JetStream has refused.
+    fn roll_back(&mut self, failure: &Failure, context: &mut SessionContext) {
+        if !matches!(failure, Failure::Refused(_)) {
+            // Without a response, the record may have been stored.
+            return;
+        }
+        for (stream, name) in std::mem::take(&mut self.created) {
+            // A successor on another server gives its PUBREL consumer the same name.
+            if stream != RELEASES || !is_conflict(failure) {
+                self.ask(context, Purpose::Nothing, api::delete_consumer(stream, &name));
+            }
+        }
     }
 
     fn fail(&mut self, text: String) {
@@ -699,9 +723,12 @@ impl Flow {
         }
 
         for needed in needed {
-            let Needed { filter, sid, config, is_new, refused, .. } = needed;
+            let Needed { filter, sid, config, stream, is_new, refused } = needed;
             let Some(at) = filter else {
                 if refused.is_none() {
+                    if is_new {
+                        self.created.push((stream, config.durable_name.clone()));
+                    }
                     record.pubrel = Some(config);
                 }
                 continue;
@@ -710,10 +737,13 @@ impl Flow {
             if granted.refused.is_none() {
                 granted.consumers.push(Consumer::of(&config));
                 if !sid.is_empty() {
+                    if is_new {
+                        self.created.push((stream, config.durable_name.clone()));
+                    }
                     record.cons.insert(sid, config);
                 }
-            } else if is_new && refused.is_none() && !sid.is_empty() {
-                // The filter's other consumer was refused.
+            } else if is_new && !sid.is_empty() {
+                // The filter's other consumer was refused, or this one may exist after a timeout.
                 let request = api::delete_consumer(MESSAGES, &config.durable_name);
                 self.ask(context, Purpose::Nothing, request);
             }
@@ -849,7 +879,19 @@ impl Flow {
         if !has_ended && !record.mqtt5.is_expired(context.now) {
             return FlowStep::Done;
         }
-        self.clear(&record, context);
+
+        // Only the record names the consumers, so it goes last, and stays for the next sweep after
+        // a failure. One that a client could still resume goes at once.
+        if self.stage == JobPhase::Loaded {
+            self.clear(&record, context);
+            if record.clean || record.mqtt5.is_expired(context.now) {
+                self.record = Some(record);
+                self.stage = JobPhase::Prepared;
+                return FlowStep::Continue;
+            }
+        } else if self.failure.is_some() {
+            return FlowStep::Done;
+        }
         let request = api::delete_message(SESSIONS, self.sequence);
         self.ask(context, Purpose::Remove, request);
         FlowStep::Continue

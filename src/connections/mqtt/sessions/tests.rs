@@ -364,6 +364,32 @@ fn lost_consumers_are_created_again() {
     }
 }
 
+/// A full account refused the record, and the consumers kept every later message for good.
+#[test]
+fn a_refused_request_leaves_no_consumer_without_a_session() {
+    for refused in [
+        "$MQTT.sess",
+        "CONSUMER.DURABLE.CREATE.$MQTT_out",
+        "CONSUMER.DURABLE.CREATE.$MQTT_msgs",
+        "CONSUMER.DELETE",
+        "STREAM.MSG",
+        "STREAM.PURGE",
+    ] {
+        let mut world = World::new();
+        world.connect(1, "sub", true);
+        world.subscribe(1, "sub", &[("old", 1)]);
+        let old = world.streams.consumers.clone();
+        world.streams.refuses = Some(refused);
+        world.subscribe(1, "sub", &[("old", 1), ("foo.>", 2)]);
+        assert!(old.keys().all(|name| world.streams.consumers.contains_key(name)), "{refused}");
+        world.leave(1, "sub", Leave { ends: true, has_consumers: true, ..Leave::default() });
+
+        world.streams.refuses = None;
+        world.connect(2, "sub", true);
+        assert!(world.streams.consumers.is_empty(), "{refused}");
+    }
+}
+
 #[test]
 fn the_newer_connection_wins_once_the_older_one_has_left() {
     let mut world = World::new();
