@@ -364,6 +364,8 @@ enum Due {
     Eviction(IdHash, u64),
     /// A new connection does not wait for the server of the old one any longer.
     Takeover(IdHash),
+    /// The periodic sweeps are to run.
+    Sweep,
 }
 
 /// The engine that manages the MQTT sessions of one account.
@@ -691,6 +693,7 @@ impl Sessions {
                 }
                 self.advance(hash);
             }
+            Due::Sweep => self.sweep_periodically(),
             Due::Takeover(hash) => self.takeover(hash, Takeover::Done, self.context.now),
             Due::Eviction(hash, old) => {
                 let session = self.sessions.get_mut(&hash);

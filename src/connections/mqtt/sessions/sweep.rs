@@ -1,6 +1,7 @@
 //! Background sweeps over an account's streams. They remove sessions that should have ended while
 //! the server was down, and retained messages whose publishers have lost the permission to publish
-//! them.
+//! them. Periodic sweeps remove what has expired, whichever server stored it: timers are lost with
+//! their server.
 
 use super::context::Purpose;
 use super::{ApiResponse, Due, Effect, Failure, IdHash, Job, Sessions, Task};
@@ -12,6 +13,8 @@ use std::collections::VecDeque;
 
 /// The most sweep requests in flight; low, so that clients come first.
 const MAX_OPEN: usize = 16;
+/// The interval of the periodic sweeps; long, because they read whole streams.
+pub(super) const INTERVAL_MS: u64 = 15 * 60 * 1000;
 
 /// Returns whether a user (first argument) may publish to a subject (second).
 pub type PublishCheck = Box<dyn Fn(&str, &str) -> bool + Send>;
@@ -20,6 +23,8 @@ pub type PublishCheck = Box<dyn Fn(&str, &str) -> bool + Send>;
 enum SweepTarget {
     /// Sessions that have ended.
     Ended,
+    /// Sessions that have expired.
+    ExpiredSessions,
     /// Retained messages that are not allowed.
     Forbidden(PublishCheck),
 }
@@ -40,7 +45,7 @@ impl Sweep {
 
     fn stream(&self) -> &'static str {
         match self.target {
-            SweepTarget::Ended => SESSIONS,
+            SweepTarget::Ended | SweepTarget::ExpiredSessions => SESSIONS,
             SweepTarget::Forbidden(_) => RETAINED,
         }
     }
@@ -50,7 +55,17 @@ impl Sessions {
     /// Ends the sessions of this server that a crash has left behind.
     pub(super) fn sweep_sessions(&mut self) {
         self.sweeps.push_back(Sweep::new(SweepTarget::Ended));
+        self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
         self.sweep();
+    }
+
+    /// Starts the periodic sweeps, unless earlier ones are still running.
+    pub(super) fn sweep_periodically(&mut self) {
+        self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
+        if self.has_streams() && self.sweeps.is_empty() && !self.is_stopping {
+            self.sweeps.push_back(Sweep::new(SweepTarget::ExpiredSessions));
+            self.sweep();
+        }
     }
 
     /// The permissions of users have changed: removes retained messages of this server whose
@@ -79,7 +94,7 @@ impl Sessions {
             {
                 sweep.open += 1;
                 let filter = match sweep.target {
-                    SweepTarget::Ended => {
+                    SweepTarget::Ended | SweepTarget::ExpiredSessions => {
                         format!("$MQTT.sess.{}*", self.context.settings.session_domain)
                     }
                     SweepTarget::Forbidden(_) => format!("{RETAINED_PREFIX}>"),
@@ -110,6 +125,13 @@ impl Sessions {
         } else if let Some(message) = response.message {
             match &sweep.target {
                 SweepTarget::Ended => self.end_if_left(&message),
+                SweepTarget::ExpiredSessions => {
+                    if let Ok(record) = Record::decode(&message.payload()) {
+                        if record.mqtt5.is_expired(self.context.now) {
+                            self.come_due(Due::Expiry(IdHash::of(&record.id)));
+                        }
+                    }
+                }
                 SweepTarget::Forbidden(validate) => {
                     let subject = message.subject.strip_prefix(RETAINED_PREFIX).unwrap_or_default();
                     let retained = Retained::decode(message.header(), message.payload());

@@ -836,6 +836,7 @@ fn a_client_that_comes_back_leaves_neither_timers_nor_a_charge() {
             has_will: false,
         };
         world.command(connection, "v5", Work::Connect(connect));
+        world.sessions.due.cancel(Due::Sweep);
         assert_eq!((world.sessions.due.next_deadline(), world.sessions.wills.total()), (None, 0));
         let will = Some(DelayedWill { after_ms: 1_000_000, messages: Vec::new() });
         world.leave(connection, "v5", Leave { expiry, will, ..Leave::default() });
@@ -864,6 +865,21 @@ fn a_session_does_not_expire_early() {
     world.pass(999);
     world.command(2, "v5", connect_for(1));
     assert!(world.present().0);
+}
+
+#[test]
+fn sessions_of_a_server_that_has_left_expire() {
+    let mut world = World::new();
+    world.command(1, "v5", connect_for(1_000));
+    world.subscribe(1, "v5", &[("foo", 1)]);
+    world.leave(1, "v5", Leave { expiry: Some(1_000), ..Leave::default() });
+    world.sessions = Sessions::new(Settings { server: "OTHER000".to_owned(), ..settings() }, 2);
+    world.connect(2, "other", true);
+    world.pass(sweep::INTERVAL_MS);
+    assert!(world.streams.record("v5").is_some());
+    world.pass(sweep::INTERVAL_MS);
+    assert!(world.streams.record("v5").is_none() && world.streams.consumers.is_empty());
+    assert!(world.streams.record("other").is_some());
 }
 
 #[test]
