@@ -153,7 +153,7 @@ impl SessionContext {
         late.into_iter().chain(self.markers.front().map(|(at, _)| *at)).min()
     }
 
-    /// Has a removal marker deleted after [`MARKER_MS`].
+    /// Has a removal marker, or an expired retained message, deleted after [`MARKER_MS`].
     pub(super) fn delete_marker_later(&mut self, sequence: u64) {
         if self.marked.insert(sequence) {
             self.markers.push_back((self.now + MARKER_MS, sequence));

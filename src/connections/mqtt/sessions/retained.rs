@@ -29,6 +29,11 @@ fn millis(time: &str) -> u64 {
     u64::try_from(stored).unwrap_or(0)
 }
 
+/// When a stored message with that header expires, in milliseconds since the epoch.
+pub(super) fn expires_at(header: &[u8], stored: &api::StoredMessage) -> Option<u64> {
+    message::expires_at(header, millis(&stored.time))
+}
+
 /// A message for the filter of that number.
 pub(super) type Found = (usize, String, Retained);
 
@@ -125,8 +130,9 @@ impl RetainedMessages {
                 None
             }
             Ok(mut retained) => {
-                retained.expires_at = message::expires_at(&retained.header, millis(&stored.time));
+                retained.expires_at = expires_at(&retained.header, &stored);
                 if retained.expires_at.is_some_and(|at| at <= context.now) {
+                    context.delete_marker_later(stored.seq);
                     return None;
                 }
                 self.ready_bytes += subject.len() + retained.header.len() + retained.payload.len();

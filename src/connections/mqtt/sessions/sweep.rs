@@ -4,6 +4,7 @@
 //! their server.
 
 use super::context::Purpose;
+use super::retained::expires_at;
 use super::{ApiResponse, Due, Effect, Failure, IdHash, Job, Sessions, Task};
 use crate::connections::mqtt::api;
 use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS};
@@ -25,6 +26,8 @@ enum SweepTarget {
     Ended,
     /// Sessions that have expired.
     ExpiredSessions,
+    /// Retained messages that have expired.
+    ExpiredRetained,
     /// Retained messages that are not allowed.
     Forbidden(PublishCheck),
 }
@@ -46,7 +49,7 @@ impl Sweep {
     fn stream(&self) -> &'static str {
         match self.target {
             SweepTarget::Ended | SweepTarget::ExpiredSessions => SESSIONS,
-            SweepTarget::Forbidden(_) => RETAINED,
+            SweepTarget::Forbidden(_) | SweepTarget::ExpiredRetained => RETAINED,
         }
     }
 }
@@ -64,6 +67,7 @@ impl Sessions {
         self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
         if self.has_streams() && self.sweeps.is_empty() && !self.is_stopping {
             self.sweeps.push_back(Sweep::new(SweepTarget::ExpiredSessions));
+            self.sweeps.push_back(Sweep::new(SweepTarget::ExpiredRetained));
             self.sweep();
         }
     }
@@ -97,7 +101,9 @@ impl Sessions {
                     SweepTarget::Ended | SweepTarget::ExpiredSessions => {
                         format!("$MQTT.sess.{}*", self.context.settings.session_domain)
                     }
-                    SweepTarget::Forbidden(_) => format!("{RETAINED_PREFIX}>"),
+                    SweepTarget::Forbidden(_) | SweepTarget::ExpiredRetained => {
+                        format!("{RETAINED_PREFIX}>")
+                    }
                 };
                 let request = api::stream_subjects(sweep.stream(), &filter, offset);
                 self.context.ask(None, Purpose::SweptList(offset), request);
@@ -130,6 +136,13 @@ impl Sessions {
                         if record.mqtt5.is_expired(self.context.now) {
                             self.come_due(Due::Expiry(IdHash::of(&record.id)));
                         }
+                    }
+                }
+                SweepTarget::ExpiredRetained => {
+                    let deadline = expires_at(&message.header(), &message);
+                    if deadline.is_some_and(|at| at <= self.context.now) {
+                        // By sequence, which spares a newer message of the topic.
+                        self.context.delete_marker_later(message.seq);
                     }
                 }
                 SweepTarget::Forbidden(validate) => {

@@ -883,6 +883,29 @@ fn sessions_of_a_server_that_has_left_expire() {
 }
 
 #[test]
+fn expired_retained_messages_are_deleted_when_read_or_swept() {
+    for is_read in [true, false] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        // The model's messages count as stored at time 0.
+        for (topic, expiry) in
+            [("a", ""), ("b", "Nmqtt-Expiry:9999\r\n"), ("c", "Nmqtt-Expiry:1\r\n")]
+        {
+            let header = format!("NATS/1.0\r\nNmqtt-RFlags:1\r\n{expiry}\r\n");
+            world.streams.store(&format!("$MQTT.rmsgs.{topic}"), header.as_bytes(), b"x");
+        }
+        let expired = world.streams.sequence;
+        if is_read {
+            world.subscribe(1, "sub", &[("*", 0)]);
+        } else {
+            world.pass(sweep::INTERVAL_MS);
+        }
+        world.pass(context::MARKER_MS);
+        assert_eq!(world.deleted_markers, [expired]);
+    }
+}
+
+#[test]
 fn sessions_expire_after_a_restart() {
     for was_connected in [true, false] {
         let mut world = World::new();
