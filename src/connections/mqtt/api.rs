@@ -121,6 +121,11 @@ pub(crate) fn delete_consumer(stream: &str, name: &str) -> Request {
     request("CD", format!("CONSUMER.DELETE.{stream}.{name}"), Vec::new())
 }
 
+/// Lists the names of a stream's consumers, starting at `offset`.
+pub(crate) fn consumer_names(stream: &str, offset: u64) -> Request {
+    request("CN", format!("CONSUMER.NAMES.{stream}"), json(&json!({"offset": offset})))
+}
+
 /// Loads the last message of a subject.
 pub(crate) fn load_last(stream: &str, subject: &str) -> Request {
     request("ML", format!("STREAM.MSG.GET.{stream}"), json(&json!({"last_by_subj": subject})))
@@ -272,7 +277,9 @@ pub(crate) struct ApiResponse {
     cluster: Option<Cluster>,
     /// Names of streams.
     pub streams: Option<Vec<String>>,
-    /// The number of matching subjects, or of streams, across all pages.
+    /// Names of consumers.
+    pub consumers: Option<Vec<String>>,
+    /// The number of matching subjects, or of names, across all pages.
     pub total: u64,
 }
 

@@ -11,12 +11,8 @@ use parser::line::has_no_separator;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
-/// How long a shared subscription's consumer survives with no member connected, in nanoseconds: one
-/// hour.
-const SHARED_INACTIVE_THRESHOLD: i64 = 3_600_000_000_000;
-
 /// The beginning of the names of shared subscriptions' consumers.
-const SHARED_CONSUMER_PREFIX: &str = "share_";
+pub(super) const SHARED_CONSUMER_PREFIX: &str = "share_";
 
 /// Whether a JetStream ack subject belongs to the consumer of a shared subscription.
 pub fn is_shared_ack(ack: &[u8]) -> bool {
@@ -165,7 +161,7 @@ impl ConsumerSettings {
     }
 
     /// Returns the consumers of a shared subscription. Their names are the same on every server and
-    /// for every session, and they expire unless a group member returns in time.
+    /// for every session. A sweep lets them expire when the group has no members.
     pub fn shared(&self, group: &str, filter: &str) -> Vec<ConsumerConfig> {
         let above = level_above(filter).map(|(_, subject)| subject);
         let make = |subject: &str| {
@@ -174,11 +170,7 @@ impl ConsumerSettings {
             let name = format!("{SHARED_CONSUMER_PREFIX}{name}{check}");
             let delivery = format!("{DELIVERY_PREFIX}{name}");
             let config = self.config(name, delivery, format!("{MESSAGES_PREFIX}{subject}"));
-            ConsumerConfig {
-                deliver_group: group.into(),
-                inactive_threshold: SHARED_INACTIVE_THRESHOLD,
-                ..config
-            }
+            ConsumerConfig { deliver_group: group.into(), ..config }
         };
         [filter].into_iter().chain(above).map(make).collect()
     }

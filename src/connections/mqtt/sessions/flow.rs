@@ -86,7 +86,7 @@ fn parts(filter: &str) -> Vec<(String, String)> {
 }
 
 /// The consumers of the shared subscriptions in a record.
-fn shared_consumers(record: &Record, settings: ConsumerSettings) -> Vec<ConsumerConfig> {
+pub(super) fn shared_consumers(record: &Record, settings: ConsumerSettings) -> Vec<ConsumerConfig> {
     let stored = record.mqtt5.shared_subscriptions().filter(|(_, _, qos)| *qos > 0);
     stored.flat_map(|(group, filter, _)| settings.shared(group, filter)).collect()
 }
@@ -436,7 +436,8 @@ impl Flow {
                 let messages = record.cons.values().chain(&shared).map(|it| (it, MESSAGES));
                 let releases = record.pubrel.iter().map(|it| (it, RELEASES));
                 for (consumer, stream) in messages.chain(releases) {
-                    if consumer.inactive_threshold > 0 {
+                    let is_shared = !consumer.deliver_group.is_empty();
+                    if consumer.inactive_threshold > 0 || is_shared {
                         // The consumer may have expired while the client was offline.
                         self.need(context, None, String::new(), consumer.clone(), stream);
                     } else if consumer.mem_storage && context.settings.replicas <= 1 {

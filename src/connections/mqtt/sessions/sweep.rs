@@ -4,18 +4,25 @@
 //! their server.
 
 use super::context::Purpose;
+use super::flow::shared_consumers;
 use super::retained::expires_at;
 use super::{ApiResponse, Due, Effect, Failure, IdHash, Job, Sessions, Task};
 use crate::connections::mqtt::api;
-use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS};
-use crate::connections::mqtt::record::Record;
+use crate::connections::mqtt::names::{MESSAGES, RETAINED, RETAINED_PREFIX, SESSIONS};
+use crate::connections::mqtt::record::{Record, SHARED_CONSUMER_PREFIX};
 use crate::connections::mqtt::retained::Retained;
-use std::collections::VecDeque;
+use jetstream::config::ConsumerConfig;
+use parser::line::has_no_separator;
+use std::collections::{BTreeSet, VecDeque};
 
 /// The most sweep requests in flight; low, so that clients come first.
 const MAX_OPEN: usize = 16;
 /// The interval of the periodic sweeps; long, because they read whole streams.
 pub(super) const INTERVAL_MS: u64 = 15 * 60 * 1000;
+/// The inactive threshold of a shared subscription's consumer without members, in nanoseconds. A
+/// sweep misses a member that joins meanwhile, so it deletes nothing, and leaves the next sweeps
+/// an hour to take the threshold back.
+const ABANDONED_THRESHOLD: i64 = 3_600_000_000_000;
 
 /// Returns whether a user (first argument) may publish to a subject (second).
 pub type PublishCheck = Box<dyn Fn(&str, &str) -> bool + Send>;
@@ -26,6 +33,8 @@ enum SweepTarget {
     Ended,
     /// Sessions that have expired.
     ExpiredSessions,
+    /// Consumers of shared subscriptions; follows [`SweepTarget::ExpiredSessions`].
+    SharedConsumers,
     /// Retained messages that have expired.
     ExpiredRetained,
     /// Retained messages that are not allowed.
@@ -37,21 +46,75 @@ pub(super) struct Sweep {
     target: SweepTarget,
     /// The offset of the next page of subjects; `None` after the last page.
     offset: Option<u64>,
+    /// The subjects, or names of consumers, that are still to be loaded.
     subjects: VecDeque<String>,
     open: usize,
+    /// The consumers of the shared subscriptions in the records that were read.
+    shared: BTreeSet<String>,
+    /// A request has failed, so `shared` may be incomplete.
+    has_failed: bool,
 }
 
 impl Sweep {
     fn new(target: SweepTarget) -> Sweep {
-        Sweep { target, offset: Some(0), subjects: VecDeque::new(), open: 0 }
-    }
-
-    fn stream(&self) -> &'static str {
-        match self.target {
-            SweepTarget::Ended | SweepTarget::ExpiredSessions => SESSIONS,
-            SweepTarget::Forbidden(_) | SweepTarget::ExpiredRetained => RETAINED,
+        Sweep {
+            target,
+            offset: Some(0),
+            subjects: VecDeque::new(),
+            open: 0,
+            shared: BTreeSet::new(),
+            has_failed: false,
         }
     }
+
+    /// The request for a page of subjects or names.
+    fn list(&self, domain: &str, offset: u64) -> api::Request {
+        match self.target {
+            SweepTarget::Ended | SweepTarget::ExpiredSessions => {
+                api::stream_subjects(SESSIONS, &format!("$MQTT.sess.{domain}*"), offset)
+            }
+            SweepTarget::Forbidden(_) | SweepTarget::ExpiredRetained => {
+                api::stream_subjects(RETAINED, &format!("{RETAINED_PREFIX}>"), offset)
+            }
+            SweepTarget::SharedConsumers => api::consumer_names(MESSAGES, offset),
+        }
+    }
+
+    /// The request for one entry of a page.
+    fn load(&self, entry: &str) -> api::Request {
+        match self.target {
+            SweepTarget::Ended | SweepTarget::ExpiredSessions => api::load_last(SESSIONS, entry),
+            SweepTarget::Forbidden(_) | SweepTarget::ExpiredRetained => {
+                api::load_last(RETAINED, entry)
+            }
+            SweepTarget::SharedConsumers => api::consumer_info(MESSAGES, entry),
+        }
+    }
+
+    /// The request that corrects the inactive threshold of a shared subscription's consumer, if it
+    /// is wrong. `configured` is the threshold of all MQTT consumers, or 0.
+    fn correct_threshold(
+        &self,
+        config: serde_json::Value,
+        configured: i64,
+    ) -> Option<api::Request> {
+        let mut config: ConsumerConfig = serde_json::from_value(config).ok()?;
+        let is_abandoned = !self.shared.contains(&config.durable_name);
+        if !is_shared(&config.durable_name) || (is_abandoned && self.has_failed) {
+            return None;
+        }
+        let wanted = if is_abandoned && configured == 0 { ABANDONED_THRESHOLD } else { configured };
+        if config.inactive_threshold == wanted {
+            return None;
+        }
+        config.inactive_threshold = wanted;
+        Some(api::create_consumer(MESSAGES, &config))
+    }
+}
+
+/// Whether a name from a response is that of a shared subscription's consumer, and fits a subject.
+fn is_shared(name: &str) -> bool {
+    name.starts_with(SHARED_CONSUMER_PREFIX) && has_no_separator(name.as_bytes())
 }
 
 impl Sessions {
@@ -89,7 +152,7 @@ impl Sessions {
                 && let Some(subject) = sweep.subjects.pop_front()
             {
                 sweep.open += 1;
-                let request = api::load_last(sweep.stream(), &subject);
+                let request = sweep.load(&subject);
                 self.context.ask(None, Purpose::Swept, request);
             }
 
@@ -97,22 +160,19 @@ impl Sessions {
                 && let Some(offset) = sweep.offset.take()
             {
                 sweep.open += 1;
-                let filter = match sweep.target {
-                    SweepTarget::Ended | SweepTarget::ExpiredSessions => {
-                        format!("$MQTT.sess.{}*", self.context.settings.session_domain)
-                    }
-                    SweepTarget::Forbidden(_) | SweepTarget::ExpiredRetained => {
-                        format!("{RETAINED_PREFIX}>")
-                    }
-                };
-                let request = api::stream_subjects(sweep.stream(), &filter, offset);
+                let request = sweep.list(&self.context.settings.session_domain, offset);
                 self.context.ask(None, Purpose::SweptList(offset), request);
             }
 
             if sweep.open > 0 {
                 return;
             }
-            self.sweeps.pop_front();
+            if matches!(sweep.target, SweepTarget::ExpiredSessions) {
+                sweep.target = SweepTarget::SharedConsumers;
+                sweep.offset = Some(0);
+            } else {
+                self.sweeps.pop_front();
+            }
         }
     }
 
@@ -120,21 +180,37 @@ impl Sessions {
     pub(super) fn swept(&mut self, purpose: Purpose, response: Result<ApiResponse, Failure>) {
         let Some(sweep) = self.sweeps.front_mut() else { return };
         sweep.open -= 1;
+        sweep.has_failed |=
+            response.as_ref().is_err_and(|failure| !failure.is(api::code::NO_MESSAGE));
         // What cannot be read is left for the next time.
         let Ok(response) = response else { return self.sweep() };
 
         if let Purpose::SweptList(offset) = purpose {
             let subjects = response.state.and_then(|state| state.subjects).unwrap_or_default();
-            let next = offset + subjects.len() as u64;
-            sweep.offset = (next < response.total && !subjects.is_empty()).then_some(next);
+            let names = response.consumers.unwrap_or_default();
+            let next = offset + (subjects.len() + names.len()) as u64;
+            sweep.offset = (next < response.total && next > offset).then_some(next);
             sweep.subjects.extend(subjects.into_keys());
+            sweep.subjects.extend(names.into_iter().filter(|name| is_shared(name)));
+        } else if let (Purpose::Swept, Some(config)) = (purpose, response.config) {
+            let configured = self.context.settings.consumers.inactive_threshold;
+            if matches!(sweep.target, SweepTarget::SharedConsumers)
+                && let Some(request) = sweep.correct_threshold(config, configured)
+            {
+                sweep.open += 1;
+                self.context.ask(None, Purpose::Nothing, request);
+            }
         } else if let Some(message) = response.message {
             match &sweep.target {
                 SweepTarget::Ended => self.end_if_left(&message),
+                SweepTarget::SharedConsumers => {}
                 SweepTarget::ExpiredSessions => {
                     if let Ok(record) = Record::decode(&message.payload()) {
                         if record.mqtt5.is_expired(self.context.now) {
                             self.come_due(Due::Expiry(IdHash::of(&record.id)));
+                        } else {
+                            let shared = shared_consumers(&record, self.context.settings.consumers);
+                            sweep.shared.extend(shared.into_iter().map(|it| it.durable_name));
                         }
                     }
                 }

@@ -136,6 +136,10 @@ impl Streams {
                 self.consumers.insert(name.to_owned(), body["config"].clone());
                 json!({"name": name, "config": body["config"]})
             }
+            ["CONSUMER", "NAMES", _] => {
+                let names: Vec<&String> = self.consumers.keys().collect();
+                json!({"consumers": names, "total": names.len()})
+            }
             ["CONSUMER", "DELETE", _, name] => match self.consumers.remove(name) {
                 Some(_) => json!({"success": true}),
                 None => refusal(10014),
@@ -903,6 +907,47 @@ fn expired_retained_messages_are_deleted_when_read_or_swept() {
         world.pass(context::MARKER_MS);
         assert_eq!(world.deleted_markers, [expired]);
     }
+}
+
+/// The consumer expired after an hour offline, with its backlog, however long the session lasted.
+#[test]
+fn a_shared_subscription_expires_only_without_members() {
+    let expires = |world: &World| {
+        let config = world.streams.consumers.values().next().unwrap();
+        config["inactive_threshold"].as_i64().is_some_and(|nanos| nanos > 0)
+    };
+    let mut world = World::new();
+    world.connect(1, "sub", false);
+    let filters = vec![RequestedFilter {
+        filter: "foo".to_owned(),
+        qos: 1,
+        options: StoredOptions::default(),
+        retained: false,
+        group: Some("group".to_owned()),
+    }];
+    let subscribe = Subscribe { filters, recorded: true, receive_maximum: 1 };
+    world.command(1, "sub", Work::Subscribe(subscribe));
+    world.leave(1, "sub", Leave::default());
+    assert!(!expires(&world));
+    for refuses in [Some("STREAM.INFO"), Some("STREAM.MSG.GET"), None] {
+        world.streams.refuses = refuses;
+        world.pass(sweep::INTERVAL_MS);
+        assert!(!expires(&world), "{refuses:?}");
+    }
+
+    let with_member = world.streams.messages.clone();
+    world.connect(2, "sub", true);
+    world.leave(2, "sub", Leave { ends: true, ..Leave::default() });
+    world.pass(sweep::INTERVAL_MS);
+    assert!(expires(&world));
+
+    // A member that the sweep has missed.
+    world.streams.messages = with_member;
+    world.pass(sweep::INTERVAL_MS);
+    assert!(!expires(&world));
+    world.streams.consumers.clear();
+    world.connect(3, "sub", false);
+    assert_eq!(world.streams.consumers.len(), 1, "a resumed session creates it again");
 }
 
 #[test]
