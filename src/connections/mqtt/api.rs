@@ -100,6 +100,11 @@ pub(crate) fn purge(stream: &str, filter: &str) -> Request {
     request("SU", format!("STREAM.PURGE.{stream}"), json(&json!({"filter": filter})))
 }
 
+/// Requests a consumer's info.
+pub(crate) fn consumer_info(stream: &str, name: &str) -> Request {
+    request("CL", format!("CONSUMER.INFO.{stream}.{name}"), Vec::new())
+}
+
 /// Creates a durable consumer, or updates the existing one.
 pub(crate) fn create_consumer(stream: &str, config: &ConsumerConfig) -> Request {
     #[derive(Serialize)]
@@ -114,6 +119,11 @@ pub(crate) fn create_consumer(stream: &str, config: &ConsumerConfig) -> Request 
 /// Deletes a consumer.
 pub(crate) fn delete_consumer(stream: &str, name: &str) -> Request {
     request("CD", format!("CONSUMER.DELETE.{stream}.{name}"), Vec::new())
+}
+
+/// Lists the names of a stream's consumers, starting at `offset`.
+pub(crate) fn consumer_names(stream: &str, offset: u64) -> Request {
+    request("CN", format!("CONSUMER.NAMES.{stream}"), json(&json!({"offset": offset})))
 }
 
 /// Loads the last message of a subject.
@@ -267,7 +277,9 @@ pub(crate) struct ApiResponse {
     cluster: Option<Cluster>,
     /// Names of streams.
     pub streams: Option<Vec<String>>,
-    /// The number of matching subjects, or of streams, across all pages.
+    /// Names of consumers.
+    pub consumers: Option<Vec<String>>,
+    /// The number of matching subjects, or of names, across all pages.
     pub total: u64,
 }
 

@@ -31,6 +31,8 @@ pub(super) enum Purpose {
     Remove,
     /// Waiting until a stream has received what this server published before.
     Barrier,
+    /// Looking up a consumer of the record, by its index among the needed ones.
+    Verify(usize),
     /// Creating a consumer, by its index among the needed ones.
     Create(usize),
     /// Listing the subjects of retained messages for a filter.
@@ -151,7 +153,7 @@ impl SessionContext {
         late.into_iter().chain(self.markers.front().map(|(at, _)| *at)).min()
     }
 
-    /// Has a removal marker deleted after [`MARKER_MS`].
+    /// Has a removal marker, or an expired retained message, deleted after [`MARKER_MS`].
     pub(super) fn delete_marker_later(&mut self, sequence: u64) {
         if self.marked.insert(sequence) {
             self.markers.push_back((self.now + MARKER_MS, sequence));

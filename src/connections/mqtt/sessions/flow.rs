@@ -49,6 +49,7 @@ struct Needed {
     /// from group and filter.
     sid: String,
     config: ConsumerConfig,
+    stream: &'static str,
     is_new: bool,
     refused: Option<String>,
 }
@@ -71,6 +72,8 @@ pub(super) struct Flow {
     has_requested_takeover: bool,
     conflicts: u8,
     needed: Vec<Needed>,
+    /// Stream and name of the new consumers, which nobody owns until the record is stored.
+    created: Vec<(&'static str, String)>,
     granted: Vec<Granted>,
     found: Vec<bool>,
     retaining: RetainedMessages,
@@ -83,7 +86,7 @@ fn parts(filter: &str) -> Vec<(String, String)> {
 }
 
 /// The consumers of the shared subscriptions in a record.
-fn shared_consumers(record: &Record, settings: ConsumerSettings) -> Vec<ConsumerConfig> {
+pub(super) fn shared_consumers(record: &Record, settings: ConsumerSettings) -> Vec<ConsumerConfig> {
     let stored = record.mqtt5.shared_subscriptions().filter(|(_, _, qos)| *qos > 0);
     stored.flat_map(|(group, filter, _)| settings.shared(group, filter)).collect()
 }
@@ -91,6 +94,11 @@ fn shared_consumers(record: &Record, settings: ConsumerSettings) -> Vec<Consumer
 /// Whether a CONNECT continues the session of this record.
 fn resumes(connect: &Connect, record: &Record, now: u64) -> bool {
     !connect.start_clean && !record.clean && !record.mqtt5.is_expired(now)
+}
+
+/// Whether a record was refused because another one was stored since it was loaded.
+fn is_conflict(failure: &Failure) -> bool {
+    failure.is(code::WRONG_LAST_SEQUENCE) || failure.is(code::WRONG_LAST_SEQUENCE_PENDING)
 }
 
 impl Flow {
@@ -108,6 +116,7 @@ impl Flow {
             has_requested_takeover: false,
             conflicts: 0,
             needed: Vec::new(),
+            created: Vec::new(),
             granted: Vec::new(),
             found: Vec::new(),
             retaining: RetainedMessages::default(),
@@ -185,15 +194,17 @@ impl Flow {
                 Ok(Some(sequence)) => self.sequence = sequence,
                 Ok(None) => self.fail("invalid pub ack response".to_owned()),
                 Err(failure)
-                    if (failure.is(code::WRONG_LAST_SEQUENCE)
-                        || failure.is(code::WRONG_LAST_SEQUENCE_PENDING))
+                    if is_conflict(&failure)
                         && matches!(self.job.work, Task::Connect(_))
                         && self.conflicts < MAX_CONFLICTS =>
                 {
                     self.conflicts += 1;
                     self.load_again();
                 }
-                Err(failure) => self.fail(failure.to_string()),
+                Err(failure) => {
+                    self.roll_back(&failure, context);
+                    self.fail(failure.to_string());
+                }
             },
             Purpose::Barrier => {}
             Purpose::Remove => {
@@ -207,6 +218,15 @@ impl Flow {
                     && !gone.into_iter().any(|code| failure.is(code))
                 {
                     self.fail(format!("unable to remove what the session had: {failure}"));
+                }
+            }
+            Purpose::Verify(at) => {
+                // Other failures, as during an election, do not show that the consumer is gone.
+                if response.is_err_and(|failure| failure.is(code::CONSUMER_NOT_FOUND))
+                    && let Some(needed) = self.needed.get(at)
+                {
+                    let request = api::create_consumer(needed.stream, &needed.config);
+                    self.ask(context, Purpose::Create(at), request);
                 }
             }
             Purpose::Create(at) => {
@@ -224,6 +244,20 @@ impl Flow {
 
         self.open -= 1;
         self.is_ready = self.open == 0 || self.stage == JobPhase::Retaining;
+    }
+
+    /// Deletes the consumers that were created for a record that JetStream has refused.
+    fn roll_back(&mut self, failure: &Failure, context: &mut SessionContext) {
+        if !matches!(failure, Failure::Refused(_)) {
+            // Without a response, the record may have been stored.
+            return;
+        }
+        for (stream, name) in std::mem::take(&mut self.created) {
+            // A successor on another server gives its PUBREL consumer the same name.
+            if stream != RELEASES || !is_conflict(failure) {
+                self.ask(context, Purpose::Nothing, api::delete_consumer(stream, &name));
+            }
+        }
     }
 
     fn fail(&mut self, text: String) {
@@ -372,6 +406,13 @@ impl Flow {
                 FlowStep::Continue
             }
             JobPhase::Prepared => {
+                // The session's other subscriptions work, so the client is admitted.
+                let needed = std::mem::take(&mut self.needed);
+                if let Some(failure) = needed.into_iter().find_map(|needed| needed.refused) {
+                    let id = &connect.client_id;
+                    let text = format!("Unable to restore a consumer of session {id:?}: {failure}");
+                    context.effect(Effect::Log(super::Level::Warn, text));
+                }
                 self.save(context);
                 FlowStep::Continue
             }
@@ -392,11 +433,17 @@ impl Flow {
             Some(record) if resumes(connect, &record, context.now) => {
                 self.present = true;
                 let shared = shared_consumers(&record, context.settings.consumers);
-                for consumer in
-                    record.cons.values().chain(&shared).filter(|c| c.inactive_threshold > 0)
-                {
-                    // The consumer may have expired while the client was offline.
-                    self.need(context, None, String::new(), consumer.clone(), MESSAGES);
+                let messages = record.cons.values().chain(&shared).map(|it| (it, MESSAGES));
+                let releases = record.pubrel.iter().map(|it| (it, RELEASES));
+                for (consumer, stream) in messages.chain(releases) {
+                    let is_shared = !consumer.deliver_group.is_empty();
+                    if consumer.inactive_threshold > 0 || is_shared {
+                        // The consumer may have expired while the client was offline.
+                        self.need(context, None, String::new(), consumer.clone(), stream);
+                    } else if consumer.mem_storage && context.settings.replicas <= 1 {
+                        // The server may have restarted. A cluster restores its consumers itself.
+                        self.verify(context, None, String::new(), consumer.clone(), stream);
+                    }
                 }
                 record
             }
@@ -477,12 +524,31 @@ impl Flow {
         filter: Option<usize>,
         sid: String,
         config: ConsumerConfig,
-        stream: &str,
+        stream: &'static str,
     ) {
         let request = api::create_consumer(stream, &config);
         let at = self.needed.len();
-        self.needed.push(Needed { filter, sid, config, is_new: true, refused: None });
+        self.needed.push(Needed { filter, sid, config, stream, is_new: true, refused: None });
         self.ask(context, Purpose::Create(at), request);
+    }
+
+    /// Creates a consumer of the record again if it is gone. It is looked up first, because in a
+    /// cluster every creation is a proposal to the meta group.
+    fn verify(
+        &mut self,
+        context: &mut SessionContext,
+        filter: Option<usize>,
+        sid: String,
+        config: ConsumerConfig,
+        stream: &'static str,
+    ) {
+        // A packet may repeat a filter any number of times.
+        if !self.needed.iter().any(|needed| needed.config.durable_name == config.durable_name) {
+            let at = self.needed.len();
+            let request = api::consumer_info(stream, &config.durable_name);
+            self.ask(context, Purpose::Verify(at), request);
+        }
+        self.needed.push(Needed { filter, sid, config, stream, is_new: false, refused: None });
     }
 
     fn subscribe(
@@ -594,7 +660,10 @@ impl Flow {
             }
 
             let awaits_release = self.needed.iter().any(|needed| needed.filter.is_none());
-            if wanted.qos == 2 && record.pubrel.is_none() && !awaits_release {
+            let needs_release = wanted.qos == 2 && !awaits_release;
+            if needs_release && let Some(config) = &record.pubrel {
+                self.verify(context, None, String::new(), config.clone(), RELEASES);
+            } else if needs_release {
                 match budget.admit(settings.max_ack_pending) {
                     Ok(_) => {
                         let config = settings.releases(self.hash);
@@ -610,10 +679,7 @@ impl Flow {
             for (sid, subject) in parts(&wanted.filter) {
                 let twice = self.needed.iter().any(|needed| needed.sid == sid);
                 if let Some(config) = record.cons.get(&sid) {
-                    let config = config.clone();
-                    let filter = Some(at);
-                    let there = Needed { filter, sid, config, is_new: false, refused: None };
-                    self.needed.push(there);
+                    self.verify(context, Some(at), sid, config.clone(), MESSAGES);
                 } else if !twice {
                     let own = match budget.admit(max_ack_pending) {
                         Ok(max_ack_pending) => ConsumerSettings { max_ack_pending, ..settings },
@@ -658,9 +724,12 @@ impl Flow {
         }
 
         for needed in needed {
-            let Needed { filter, sid, config, is_new, refused } = needed;
+            let Needed { filter, sid, config, stream, is_new, refused } = needed;
             let Some(at) = filter else {
                 if refused.is_none() {
+                    if is_new {
+                        self.created.push((stream, config.durable_name.clone()));
+                    }
                     record.pubrel = Some(config);
                 }
                 continue;
@@ -669,10 +738,13 @@ impl Flow {
             if granted.refused.is_none() {
                 granted.consumers.push(Consumer::of(&config));
                 if !sid.is_empty() {
+                    if is_new {
+                        self.created.push((stream, config.durable_name.clone()));
+                    }
                     record.cons.insert(sid, config);
                 }
-            } else if is_new && refused.is_none() && !sid.is_empty() {
-                // The filter's other consumer was refused.
+            } else if is_new && !sid.is_empty() {
+                // The filter's other consumer was refused, or this one may exist after a timeout.
                 let request = api::delete_consumer(MESSAGES, &config.durable_name);
                 self.ask(context, Purpose::Nothing, request);
             }
@@ -808,7 +880,19 @@ impl Flow {
         if !has_ended && !record.mqtt5.is_expired(context.now) {
             return FlowStep::Done;
         }
-        self.clear(&record, context);
+
+        // Only the record names the consumers, so it goes last, and stays for the next sweep after
+        // a failure. One that a client could still resume goes at once.
+        if self.stage == JobPhase::Loaded {
+            self.clear(&record, context);
+            if record.clean || record.mqtt5.is_expired(context.now) {
+                self.record = Some(record);
+                self.stage = JobPhase::Prepared;
+                return FlowStep::Continue;
+            }
+        } else if self.failure.is_some() {
+            return FlowStep::Done;
+        }
         let request = api::delete_message(SESSIONS, self.sequence);
         self.ask(context, Purpose::Remove, request);
         FlowStep::Continue

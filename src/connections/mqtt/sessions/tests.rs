@@ -128,9 +128,17 @@ impl Streams {
                 messages.retain(|_, (at, ..)| *at != sequence);
                 json!({"success": true})
             }
+            ["CONSUMER", "INFO", _, name] => match self.consumers.get(name) {
+                Some(config) => json!({"name": name, "config": config}),
+                None => refusal(10014),
+            },
             ["CONSUMER", "DURABLE", "CREATE", _, name] => {
                 self.consumers.insert(name.to_owned(), body["config"].clone());
                 json!({"name": name, "config": body["config"]})
+            }
+            ["CONSUMER", "NAMES", _] => {
+                let names: Vec<&String> = self.consumers.keys().collect();
+                json!({"consumers": names, "total": names.len()})
             }
             ["CONSUMER", "DELETE", _, name] => match self.consumers.remove(name) {
                 Some(_) => json!({"success": true}),
@@ -327,6 +335,63 @@ fn a_clean_session_takes_its_consumers_with_it() {
     assert_eq!(world.streams.consumers.len(), 2, "one of them for PUBREL");
     world.leave(1, "sub", Leave { ends: true, has_consumers: true, ..Leave::default() });
     assert!(world.streams.consumers.is_empty() && world.streams.record("sub").is_none());
+}
+
+/// A session trusted its record, and received nothing after an expiry, a restart or a deletion.
+#[test]
+fn lost_consumers_are_created_again() {
+    for (memory, inactive_threshold) in [(false, 1), (true, 0), (false, 0)] {
+        for qos in [1, 2] {
+            let mut world = World::new();
+            let consumers = ConsumerSettings { memory, inactive_threshold, ..settings().consumers };
+            world.sessions.set_consumers(consumers);
+            world.connect(1, "sub", false);
+            world.subscribe(1, "sub", &[("foo.>", qos)]);
+            world.leave(1, "sub", Leave::default());
+            let lost = std::mem::take(&mut world.streams.consumers);
+
+            world.connect(2, "sub", false);
+            if memory || inactive_threshold > 0 {
+                assert_eq!(world.streams.consumers, lost);
+            }
+
+            world.streams.consumers.clear();
+            world.subscribe(2, "sub", &[("foo.>", qos)]);
+            assert_eq!(world.streams.consumers, lost);
+
+            world.streams.consumers.clear();
+            world.streams.refuses = Some("CONSUMER.DURABLE.CREATE");
+            world.told();
+            world.subscribe(2, "sub", &[("foo.>", qos)]);
+            assert!(world.granted()[0].refused.is_some());
+        }
+    }
+}
+
+/// A full account refused the record, and the consumers kept every later message for good.
+#[test]
+fn a_refused_request_leaves_no_consumer_without_a_session() {
+    for refused in [
+        "$MQTT.sess",
+        "CONSUMER.DURABLE.CREATE.$MQTT_out",
+        "CONSUMER.DURABLE.CREATE.$MQTT_msgs",
+        "CONSUMER.DELETE",
+        "STREAM.MSG",
+        "STREAM.PURGE",
+    ] {
+        let mut world = World::new();
+        world.connect(1, "sub", true);
+        world.subscribe(1, "sub", &[("old", 1)]);
+        let old = world.streams.consumers.clone();
+        world.streams.refuses = Some(refused);
+        world.subscribe(1, "sub", &[("old", 1), ("foo.>", 2)]);
+        assert!(old.keys().all(|name| world.streams.consumers.contains_key(name)), "{refused}");
+        world.leave(1, "sub", Leave { ends: true, has_consumers: true, ..Leave::default() });
+
+        world.streams.refuses = None;
+        world.connect(2, "sub", true);
+        assert!(world.streams.consumers.is_empty(), "{refused}");
+    }
 }
 
 #[test]
@@ -775,6 +840,7 @@ fn a_client_that_comes_back_leaves_neither_timers_nor_a_charge() {
             has_will: false,
         };
         world.command(connection, "v5", Work::Connect(connect));
+        world.sessions.due.cancel(Due::Sweep);
         assert_eq!((world.sessions.due.next_deadline(), world.sessions.wills.total()), (None, 0));
         let will = Some(DelayedWill { after_ms: 1_000_000, messages: Vec::new() });
         world.leave(connection, "v5", Leave { expiry, will, ..Leave::default() });
@@ -803,6 +869,85 @@ fn a_session_does_not_expire_early() {
     world.pass(999);
     world.command(2, "v5", connect_for(1));
     assert!(world.present().0);
+}
+
+#[test]
+fn sessions_of_a_server_that_has_left_expire() {
+    let mut world = World::new();
+    world.command(1, "v5", connect_for(1_000));
+    world.subscribe(1, "v5", &[("foo", 1)]);
+    world.leave(1, "v5", Leave { expiry: Some(1_000), ..Leave::default() });
+    world.sessions = Sessions::new(Settings { server: "OTHER000".to_owned(), ..settings() }, 2);
+    world.connect(2, "other", true);
+    world.pass(sweep::INTERVAL_MS);
+    assert!(world.streams.record("v5").is_some());
+    world.pass(sweep::INTERVAL_MS);
+    assert!(world.streams.record("v5").is_none() && world.streams.consumers.is_empty());
+    assert!(world.streams.record("other").is_some());
+}
+
+#[test]
+fn expired_retained_messages_are_deleted_when_read_or_swept() {
+    for is_read in [true, false] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        // The model's messages count as stored at time 0.
+        for (topic, expiry) in
+            [("a", ""), ("b", "Nmqtt-Expiry:9999\r\n"), ("c", "Nmqtt-Expiry:1\r\n")]
+        {
+            let header = format!("NATS/1.0\r\nNmqtt-RFlags:1\r\n{expiry}\r\n");
+            world.streams.store(&format!("$MQTT.rmsgs.{topic}"), header.as_bytes(), b"x");
+        }
+        let expired = world.streams.sequence;
+        if is_read {
+            world.subscribe(1, "sub", &[("*", 0)]);
+        } else {
+            world.pass(sweep::INTERVAL_MS);
+        }
+        world.pass(context::MARKER_MS);
+        assert_eq!(world.deleted_markers, [expired]);
+    }
+}
+
+/// The consumer expired after an hour offline, with its backlog, however long the session lasted.
+#[test]
+fn a_shared_subscription_expires_only_without_members() {
+    let expires = |world: &World| {
+        let config = world.streams.consumers.values().next().unwrap();
+        config["inactive_threshold"].as_i64().is_some_and(|nanos| nanos > 0)
+    };
+    let mut world = World::new();
+    world.connect(1, "sub", false);
+    let filters = vec![RequestedFilter {
+        filter: "foo".to_owned(),
+        qos: 1,
+        options: StoredOptions::default(),
+        retained: false,
+        group: Some("group".to_owned()),
+    }];
+    let subscribe = Subscribe { filters, recorded: true, receive_maximum: 1 };
+    world.command(1, "sub", Work::Subscribe(subscribe));
+    world.leave(1, "sub", Leave::default());
+    assert!(!expires(&world));
+    for refuses in [Some("STREAM.INFO"), Some("STREAM.MSG.GET"), None] {
+        world.streams.refuses = refuses;
+        world.pass(sweep::INTERVAL_MS);
+        assert!(!expires(&world), "{refuses:?}");
+    }
+
+    let with_member = world.streams.messages.clone();
+    world.connect(2, "sub", true);
+    world.leave(2, "sub", Leave { ends: true, ..Leave::default() });
+    world.pass(sweep::INTERVAL_MS);
+    assert!(expires(&world));
+
+    // A member that the sweep has missed.
+    world.streams.messages = with_member;
+    world.pass(sweep::INTERVAL_MS);
+    assert!(!expires(&world));
+    world.streams.consumers.clear();
+    world.connect(3, "sub", false);
+    assert_eq!(world.streams.consumers.len(), 1, "a resumed session creates it again");
 }
 
 #[test]
