@@ -3,7 +3,9 @@
 use super::acks::UNACKED_DELETED;
 use super::delivery::load_known;
 use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::replicated::ConsumerOp;
 use super::{Consumer, Turn};
+use crate::config::AckPolicy;
 use crate::store::Store;
 use crate::store::filter::BYTES_OF_A_MATCH;
 use crate::store::read_budget::quickly;
@@ -180,10 +182,11 @@ impl Consumer {
         first: StreamSequence,
         look: bool,
     ) -> Option<StreamSequence> {
+        let is_replica = self.is_replica();
         let progress = &mut self.progress;
         progress.next_stream = progress.next_stream.max(first);
         let is_behind = progress.floor.stream < first;
-        if !look {
+        if !look && !is_replica {
             // Nothing of what the consumer delivers is left below.
             progress.redelivered.take_below(&first);
         }
@@ -203,7 +206,10 @@ impl Consumer {
         let pending = progress.pending.range(part).map(|(stream, _)| *stream);
         let mut gone: Vec<StreamSequence> =
             pending.filter(|stream| (is_behind && *stream < first) || is_purged(stream)).collect();
-        gone.extend(progress.redelivered.range(part).map(|(stream, _)| *stream).filter(is_purged));
+        let redelivered = progress.redelivered.range(part).map(|(stream, _)| *stream);
+        gone.extend(redelivered.filter(|stream| !look || is_purged(stream)));
+        let mut exhausted = if is_replica { gone.clone() } else { Vec::new() };
+        exhausted.retain(|it| !progress.pending.contains_key(it) && is_gone(turn.store, *it));
         work_counter::count(gone.len());
 
         for stream in &gone {
@@ -214,6 +220,15 @@ impl Consumer {
             self.redelivery.remove(*stream);
         }
         self.record_dropped(&gone);
+        for stream in exhausted {
+            // With the other policies an acknowledgement would release earlier messages.
+            let is_first = self.progress.pending.range(..stream).next().is_none()
+                && self.progress.redelivered.range(..stream).next().is_none();
+            if is_first || self.config().ack_policy == AckPolicy::Explicit {
+                // With sequence 0, followers only forget the count of redeliveries.
+                self.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
+            }
+        }
         for stream in gone {
             self.forget_pending(stream);
         }
