@@ -41,6 +41,8 @@ pub(super) struct Expiry {
     /// See [`Store::set_proposes_expiry`](crate::store::Store::set_proposes_expiry).
     pub proposes: bool,
     age: AgeExpiry,
+    /// All messages below this sequence never expire, so a pass by age starts here.
+    age_cursor: u64,
     deadline: Option<i64>,
     /// Proposed removals that have not been applied yet, with their subjects.
     proposed: HashMap<u64, (Box<[u8]>, Proposal)>,
@@ -54,6 +56,7 @@ impl Expiry {
             schedules: None,
             proposes: false,
             age: AgeExpiry::new(rule),
+            age_cursor: 0,
             deadline: None,
             proposed: HashMap::new(),
             proposed_of_subject: HashMap::new(),
@@ -82,6 +85,8 @@ impl Expiry {
         config: &StreamConfig,
         now: Timestamp,
     ) {
+        // A repair, or an append after a truncation, may store below the cursor.
+        self.age_cursor = self.age_cursor.min(seq);
         if let Some(wheel) = &mut self.ttls
             && let Some(expiry) = message.ttl.expiry(timestamp)
         {
@@ -250,7 +255,8 @@ impl FileStore {
         }
 
         let cutoff = now.nanos().saturating_sub(self.config.max_age);
-        let mut start = 0;
+        let mut start = self.expiry.age_cursor;
+        let mut is_at_cursor = true;
         while *left > 0
             && let Some((seq, position)) = self.find_next(&SubjectFilter::All, start)?
         {
@@ -264,25 +270,37 @@ impl FileStore {
                 Ok(message) => message,
                 Err(error) if error.is_io() => return Ok((Some(PROPOSAL_INTERVAL), waiting)),
                 // Reading a damaged message already accounts for it as lost.
-                Err(_) => continue,
+                Err(_) => {
+                    is_at_cursor = false;
+                    continue;
+                }
             };
             let age_left = message.timestamp().nanos().saturating_sub(cutoff);
             if age_left > 0 {
                 return Ok((Some(age_left), waiting));
             }
             if never_expires(&message) {
+                // Only progress is charged, or a pass could end at the same place for ever.
+                if is_at_cursor {
+                    self.expiry.age_cursor = start;
+                    *left -= 1;
+                }
                 continue;
             }
 
             let expiry = Timestamp::from_nanos(now.nanos().saturating_add(age_left));
             if self.leaves_to_stream(expiry, now) {
+                is_at_cursor = false;
                 waiting = true;
                 *left -= usize::from(self.propose_removal(&message, now));
                 continue;
             }
             match self.expiry.age.decide(seq, now) {
                 Aged::Remove => _ = self.remove_one(seq, Removal::Limit)?,
-                Aged::SkipThrough(last) => start = last + 1,
+                Aged::SkipThrough(last) => {
+                    is_at_cursor = false;
+                    start = last + 1;
+                }
                 Aged::Stop => break,
             }
             *left -= 1;
@@ -293,7 +311,7 @@ impl FileStore {
     /// Removes the messages up to `last`, except those that never expire.
     pub(super) fn remove_expired(&mut self, last: u64) -> StoreResult<()> {
         self.removable()?;
-        let mut start = 0;
+        let mut start = self.expiry.age_cursor;
         while let Some((seq, position)) = self.find_next(&SubjectFilter::All, start)?
             && seq <= last
         {

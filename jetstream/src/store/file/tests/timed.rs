@@ -287,3 +287,24 @@ fn blocks_that_are_dropped_take_their_times_to_live_along() {
     rig.reopen();
     assert_eq!((rig.shape(), entries(&mut rig)), ((7, 34, 40), 7));
 }
+
+#[test]
+fn messages_that_never_expire_are_read_by_one_pass_only() {
+    let mut rig = Rig::small(4_000, |config| {
+        config.max_age = SECOND;
+        config.allow_msg_ttl = true;
+    });
+    for _ in 0..100 {
+        rig.put_with("bar", "NATS/1.0\r\nNats-TTL: never\r\n\r\n", &"x".repeat(900));
+    }
+    rig.tick_after(2.0);
+    rig.unload();
+    let (before, now) = (rig.disk.bytes_read(), rig.time());
+    rig.store().expire(now).unwrap();
+    assert!(rig.disk.bytes_read() - before < 10_000);
+
+    rig.store().truncate(seq(50), now).unwrap();
+    rig.put("foo", "x");
+    rig.tick_after(2.0);
+    assert_eq!(rig.shape().0, 50);
+}
