@@ -513,3 +513,19 @@ fn a_durable_in_memory_gets_its_backlog_of_an_interest_stream_after_a_restart_of
         assert_eq!(cluster.consume("c", 4), numbers(0..4), "R{replicas}, {policy}");
     }
 }
+
+#[test]
+fn a_filtered_purge_makes_all_replicas_forget_messages_past_their_last_delivery() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({ "max_deliver": 2, "ack_wait": SECOND }));
+    cluster.send_all(&[("s.a", "", "kept"), ("s.b", "", "purged"), ("s.b", "", "purged")]);
+    for _ in 0..2 {
+        assert_eq!(cluster.fetch("c", 3).len(), 3);
+        cluster.seconds(2);
+    }
+    assert!(cluster.fetch("c", 1).is_empty());
+
+    cluster.api(0, "STREAM.PURGE.S", r#"{"filter":"s.b"}"#);
+    cluster.seconds(1);
+    assert_eq!(on_every_leader(&mut cluster, "num_ack_pending num_redelivered"), [0, 1]);
+}
