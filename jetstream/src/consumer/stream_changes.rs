@@ -102,6 +102,9 @@ impl Consumer {
             self.removal_cursor = StreamSequence::ZERO;
             return true;
         }
+        if self.is_replica() && !self.propose_removed_redeliveries(turn) {
+            return false;
+        }
         self.forget_removed_redeliveries(turn);
         let is_done = self.check_floor(turn);
         if is_done {
@@ -109,6 +112,26 @@ impl Consumer {
         }
         self.check_invariants();
         is_done
+    }
+
+    /// Has all replicas forget a part of the redeliveries below the stream's first message. False
+    /// if there may be more.
+    fn propose_removed_redeliveries(&mut self, turn: &mut Turn<'_>) -> bool {
+        let first = turn.store.fast_state().first_seq;
+        let gone = self.progress.redelivered.range(..first).take(MAX_CHECKED_PER_TURN);
+        let gone: Vec<StreamSequence> = gone.map(|(stream, _)| *stream).collect();
+        work_counter::count(gone.len());
+        for &stream in &gone {
+            self.progress.redelivered.remove(&stream);
+            self.redelivery.remove(stream);
+            if !self.progress.pending.contains_key(&stream) {
+                self.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
+            }
+        }
+        if let Some(last) = gone.last() {
+            self.store.remove_redelivered_below(last.next());
+        }
+        gone.len() < MAX_CHECKED_PER_TURN
     }
 
     /// The stream was purged: all of it, or messages of `purged` only, of which `first` is the
