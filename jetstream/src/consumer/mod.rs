@@ -219,8 +219,6 @@ pub struct Consumer {
     reading: Reading,
     confirmations: Confirmations,
     effects: VecDeque<ConsumerEffect>,
-    /// A former leader may have pinned a client, and this one has not decided anything else.
-    inherits_pin: bool,
     closed: bool,
     /// See [`Consumer::set_moved`].
     has_moved: bool,
@@ -270,12 +268,9 @@ impl Consumer {
         } else {
             let max = usize::try_from(config.max_waiting).unwrap_or(0);
             let ranked = config.priority_policy == PriorityPolicy::Prioritized;
-            Mode::Pull(Pull {
-                waiting: WaitingQueue::new(max, ranked),
-                last_used: turn.now,
-                last_checked: turn.now,
-                pin: None,
-            })
+            let mut waiting = WaitingQueue::new(max, ranked);
+            waiting.inherits_pin = new.recovering && new.stream_is_replicated;
+            Mode::Pull(Pull { waiting, last_used: turn.now, last_checked: turn.now, pin: None })
         };
 
         let mut consumer = Consumer {
@@ -308,7 +303,6 @@ impl Consumer {
             reading: Reading::Quick,
             confirmations: Confirmations::default(),
             effects: VecDeque::new(),
-            inherits_pin: new.recovering && new.stream_is_replicated,
             closed: false,
             has_moved: false,
             committed: None,

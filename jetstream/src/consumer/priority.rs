@@ -163,9 +163,9 @@ impl Consumer {
         if request.group.is_empty() {
             return;
         }
-        self.inherits_pin = false;
         request.id.clone_from(&id);
         let group = request.group.clone();
+        pull.waiting.inherits_pin = false;
         let deadline = Some(now.saturating_add(timeout));
         pull.pin =
             Some(Box::new(Pin { id: id.clone(), group: group.clone(), since: now, deadline }));
@@ -179,11 +179,14 @@ impl Consumer {
         let deadline = Some(now.saturating_add(self.priority_timeout()));
         let Mode::Pull(pull) = &mut self.mode else { return };
         let id = headers::value(header, PIN_ID).unwrap_or(request.id.as_bytes());
-        if self.inherits_pin && id.len() == PIN_ID_LEN && id.iter().all(u8::is_ascii_alphanumeric) {
+        if pull.waiting.inherits_pin
+            && id.len() == PIN_ID_LEN
+            && id.iter().all(u8::is_ascii_alphanumeric)
+        {
             let id = String::from_utf8_lossy(id).into_owned();
             pull.pin =
                 Some(Box::new(Pin { id, group: request.group.clone(), since: now, deadline }));
-            self.inherits_pin = false;
+            pull.waiting.inherits_pin = false;
         }
     }
 
@@ -238,7 +241,7 @@ impl Consumer {
     pub fn unpin(&mut self, group: &str, now: Timestamp) {
         if let Mode::Pull(pull) = &mut self.mode {
             pull.pin = None;
-            self.inherits_pin = false;
+            pull.waiting.inherits_pin = false;
             self.advise_unpinned(group.to_owned(), "admin", now);
         }
     }
