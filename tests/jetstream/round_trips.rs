@@ -272,6 +272,7 @@ proptest! {
             ConsumerOp::Dropped(stream),
             ConsumerOp::Acked { consumer, stream },
             ConsumerOp::Skip(stream),
+            ConsumerOp::StreamEnd(stream),
             ConsumerOp::Reset(stream, reply.clone()),
             ConsumerOp::PullAdded(reply.clone()),
             ConsumerOp::PullRemoved(reply),
@@ -292,7 +293,7 @@ proptest! {
         let json = json!({
             "ack_floor": pair(sequences[0]), "delivered": pair(sequences[2]),
             "pending": { &pending: { "Sequence": delivery, "Timestamp": time } },
-            "redelivered": { &pending: count },
+            "redelivered": { &pending: count }, "stream_end": delivery,
         });
         if let Ok(state) = read_consumer_state(json.to_string().as_bytes()) {
             prop_assert_eq!(codec::decode(&codec::encode(&state, now)), Ok(state));

@@ -1,7 +1,8 @@
 //! The operations of a consumer's log.
 //!
 //! [`ConsumerOp::Dropped`] is written as a delivery with number and count 0. The Go server and
-//! version 0.1 ignore that as one below the ack floor; an unknown code would stop them.
+//! version 0.1 ignore that as one below the ack floor; an unknown code would stop them. Our other
+//! additions are written as the end of a pull request that cannot exist: its subject has spaces.
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
@@ -20,6 +21,9 @@ const RESET: u8 = 18;
 /// Our extension, behind the sequences of an acknowledgement, where the Go server does not look:
 /// the stream's leader may defer the removal of the message.
 const DEFERRABLE: u8 = 1;
+
+/// The "reply subject" of [`ConsumerOp::StreamEnd`], before the sequence.
+const STREAM_END: &[u8] = b" end ";
 
 /// Reads an entry of the log.
 ///
@@ -58,7 +62,13 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
             ConsumerOp::Reset(first, entry.slice_ref(body))
         }
         PULL_ADDED => ConsumerOp::PullAdded(entry.slice_ref(body)),
-        PULL_REMOVED => ConsumerOp::PullRemoved(entry.slice_ref(body)),
+        PULL_REMOVED => {
+            if let Some(mut end) = body.strip_prefix(STREAM_END) {
+                ConsumerOp::StreamEnd(take_uvarint(&mut end).ok_or_else(bad)?.into())
+            } else {
+                ConsumerOp::PullRemoved(entry.slice_ref(body))
+            }
+        }
         code => return Err(Malformed(format!("unknown consumer entry op type: {code}"))),
     })
 }
@@ -118,6 +128,11 @@ fn encode_into(op: &ConsumerOp, out: &mut Vec<u8>) {
             out.push(RESET);
             out.put_u64_le(first.get());
             out.extend_from_slice(reply);
+        }
+        ConsumerOp::StreamEnd(end) => {
+            out.push(PULL_REMOVED);
+            out.extend_from_slice(STREAM_END);
+            put_uvarint(out, end.get());
         }
         ConsumerOp::PullAdded(reply) | ConsumerOp::PullRemoved(reply) => {
             out.push(if matches!(op, ConsumerOp::PullAdded(_)) {

@@ -95,6 +95,13 @@ struct StateForm {
     pending: Option<BTreeMap<u64, PendingForm>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     redelivered: Option<BTreeMap<u64, u64>>,
+    /// See [`ConsumerState::stream_end`]; not in backups of the Go server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream_end: Option<StreamSequence>,
+    /// The position of a consumer that was asked to start beyond the stream's end. The fields that
+    /// the Go server reads stay within the stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    starts_after: Option<StreamSequence>,
 }
 
 #[derive(Serialize, Deserialize, Default)]
@@ -105,7 +112,12 @@ struct PendingForm {
 }
 
 impl From<StateForm> for ConsumerState {
-    fn from(form: StateForm) -> ConsumerState {
+    fn from(mut form: StateForm) -> ConsumerState {
+        if let Some(position) = form.starts_after {
+            form.delivered.stream = position;
+            form.ack_floor.stream = position;
+        }
+
         let pending = form.pending.unwrap_or_default().into_iter();
         let pending = pending.map(|(stream, PendingForm { sequence, timestamp })| {
             let timestamp = Timestamp::from_nanos(timestamp);
@@ -117,6 +129,7 @@ impl From<StateForm> for ConsumerState {
             ack_floor: form.ack_floor,
             pending: pending.collect(),
             redelivered: redelivered.map(|(stream, count)| (stream.into(), count)).collect(),
+            stream_end: form.stream_end.unwrap_or_default(),
         }
     }
 }
@@ -137,7 +150,9 @@ impl ConsumerBackup {
     /// The JSON, cut to a stream that ends with `last`.
     pub(super) fn write(&self, last: StreamSequence) -> Vec<u8> {
         let cut = |pair: SequencePair| SequencePair { stream: pair.stream.min(last), ..pair };
-        let ConsumerState { delivered, ack_floor, pending, redelivered } = &self.state;
+        let ConsumerState { delivered, ack_floor, pending, redelivered, stream_end } = &self.state;
+        let awaits_start = self.state.is_reset_ahead()
+            || (delivered.consumer.is_zero() && delivered.stream.get() < self.config.opt_start_seq);
         let pending: BTreeMap<u64, PendingForm> = pending
             .range(..=last)
             .map(|(stream, delivery)| {
@@ -153,6 +168,8 @@ impl ConsumerBackup {
             ack_floor: cut(*ack_floor),
             pending: Some(pending).filter(|pending| !pending.is_empty()),
             redelivered: Some(redelivered).filter(|redelivered| !redelivered.is_empty()),
+            stream_end: Some(last.next().min(*stream_end)).filter(|end| !end.is_zero()),
+            starts_after: (awaits_start && last < delivered.stream).then_some(delivered.stream),
         };
 
         let config = ConsumerConfig { name: self.name.clone(), ..self.config.clone() };

@@ -351,7 +351,7 @@ impl Consumer {
         // A consumer goes on waiting for a start sequence or a reset that the stream has not reached.
         let before_start = StreamSequence::new(self.config().opt_start_seq.saturating_sub(1));
         let highest = if has_delivered { last } else { last.max(before_start) };
-        if may_have_lost && highest < delivered && !self.store.is_reset_ahead() {
+        if may_have_lost && highest < delivered && !self.store.state()?.is_reset_ahead() {
             self.warn(format!(
                 "JetStream consumer '{}' delivered sequence {delivered} past last stream \
                  sequence of {last}",

@@ -70,6 +70,7 @@ impl Progress {
             ack_floor: self.floor,
             pending: self.pending.clone(),
             redelivered: self.redelivered.clone(),
+            stream_end: StreamSequence::ZERO,
         }
     }
 

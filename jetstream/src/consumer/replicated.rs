@@ -49,6 +49,8 @@ pub enum ConsumerOp {
     PullRemoved(Bytes),
     /// The consumer is reset to this sequence; the response goes to the reply subject.
     Reset(StreamSequence, Bytes),
+    /// The [`ConsumerState::stream_end`] of the skip or reset before it.
+    StreamEnd(StreamSequence),
 }
 
 impl ConsumerOp {
@@ -76,6 +78,7 @@ impl ConsumerOp {
             ConsumerOp::Reset(next, _) => {
                 let _ = store.reset(next.previous(), Timestamp::ZERO);
             }
+            ConsumerOp::StreamEnd(end) => store.set_stream_end(*end),
             ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_) => {}
         }
     }

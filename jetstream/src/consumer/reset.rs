@@ -124,14 +124,19 @@ impl Consumer {
         self.last_delivery = None;
         self.last_ack = None;
 
-        let last = turn.store.fast_state().last_seq;
-        if let Err(error) = self.store.reset_in_stream(first.previous(), last, turn.now) {
+        let end = Some(turn.store.fast_state().last_seq.next()).filter(|end| *end < first);
+        if let Err(error) =
+            self.store.reset_in_stream(first.previous(), end.unwrap_or_default(), turn.now)
+        {
             self.warn(format!(
                 "JetStream consumer '{}' could not write its reset: {error}",
                 self.label()
             ));
         }
         self.propose(ConsumerOp::Reset(first, Bytes::new()));
+        if let Some(end) = end {
+            self.propose(ConsumerOp::StreamEnd(end));
+        }
         if self.retention == RetentionPolicy::Interest {
             // The stream checks the range in parts, and keeps what another consumer needs.
             let state = turn.store.fast_state();

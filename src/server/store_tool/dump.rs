@@ -271,6 +271,7 @@ fn describe_consumer(op: &ConsumerOp) -> Value {
         ConsumerOp::Dropped(stream) => json!({"op": "dropped", "seq": stream}),
         ConsumerOp::Skip(next) => json!({"op": "skip", "seq": next}),
         ConsumerOp::Reset(next, _) => json!({"op": "reset", "seq": next}),
+        ConsumerOp::StreamEnd(end) => json!({"op": "stream_end", "seq": end}),
         ConsumerOp::PullAdded(reply) => json!({"op": "pull_added", "reply": text(reply)}),
         ConsumerOp::PullRemoved(reply) => json!({"op": "pull_removed", "reply": text(reply)}),
     }

@@ -6,6 +6,7 @@
 //! Invariant: each list is answered once, at the latest after the timeout.
 
 use super::inbox::{Inbox, RequestId};
+use super::remote_consumers;
 use super::request::{PendingRequest, Request};
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
@@ -372,9 +373,20 @@ pub(crate) fn info_requested(
             let report = serde_json::json!({ "peer": cx.own.to_string(), "state": state });
             cx.send_response(&message.reply, report.to_string().as_bytes());
         }
-    } else if let Some(json) = info_of(&asset, assets, cx) {
+    } else if let Some(mut json) = info_of(&asset, assets, cx) {
+        if message.payload == remote_consumers::REQUEST {
+            json = with_stream_end(&json, &asset, cx).unwrap_or(json);
+        }
         cx.send_response(&message.reply, &json);
     }
+}
+
+/// Adds what a backup needs to a consumer's info; `None` for a stream.
+fn with_stream_end(info: &[u8], asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
+    let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
+    let id = cx.engine.hosted_consumer(stream, asset.consumer.as_deref()?)?;
+    let field = format!(",\"stream_end\":{}}}", cx.engine.consumer(id)?.stream_end());
+    Some([info.strip_suffix(b"}")?, field.as_bytes()].concat())
 }
 
 fn end_list(list: PendingList, cx: &mut ClusterContext<'_>) {

@@ -8,7 +8,7 @@ use crate::raft::Time;
 use jetstream::backup::ConsumerBackup;
 use jetstream::consumer::store::state::ConsumerState;
 use jetstream::shard::{ClientId, Host, Outgoing};
-use jetstream::types::SequencePair;
+use jetstream::types::{SequencePair, StreamSequence};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 const REPEAT_INTERVAL: Time = Time::from_millis(250);
 /// The most open requests of one backup.
 const MAX_REQUESTS: usize = 512;
+/// Asks our servers to add [`ConsumerState::stream_end`] to the info. A Go server ignores it.
+pub(super) const REQUEST: &[u8] = br#"{"stream_end":true}"#;
 
 /// The states that one backup has fetched. Invariant: each was read after the backup was requested.
 pub(crate) struct RemoteConsumers {
@@ -31,6 +33,8 @@ struct Info {
     delivered: SequencePair,
     ack_floor: SequencePair,
     num_ack_pending: u64,
+    #[serde(default)]
+    stream_end: StreamSequence,
 }
 
 impl RemoteConsumers {
@@ -47,11 +51,12 @@ impl RemoteConsumers {
     /// Takes in a reply, if it is for this backup.
     pub(crate) fn received(&mut self, subject: &str, json: &[u8]) {
         if subject == self.inbox
-            && let Ok(Info { name, delivered, ack_floor, num_ack_pending }) =
+            && let Ok(Info { name, delivered, ack_floor, num_ack_pending, stream_end }) =
                 serde_json::from_slice(json)
         {
             let delivered = if num_ack_pending == 0 { delivered } else { ack_floor };
-            let state = ConsumerState { delivered, ack_floor, ..ConsumerState::default() };
+            let state =
+                ConsumerState { delivered, ack_floor, stream_end, ..ConsumerState::default() };
             self.states.insert(name, state);
             self.open_requests = self.open_requests.saturating_sub(1);
         }
@@ -71,7 +76,11 @@ impl RemoteConsumers {
         for consumer in missing.take(MAX_REQUESTS) {
             let subject =
                 format!("$JSC.CI.{}.{}.{}", consumer.account(), consumer.stream, consumer.name);
-            out.send(system_account, ClientId::API, Outgoing::request(&subject, &self.inbox, b""));
+            out.send(
+                system_account,
+                ClientId::API,
+                Outgoing::request(&subject, &self.inbox, REQUEST),
+            );
             self.open_requests += 1;
         }
 

@@ -219,6 +219,31 @@ fn a_backup_has_the_consumers_of_other_servers_or_fails() {
     }
 }
 
+/// A backup cut every position to the stream's last message.
+#[test]
+fn a_start_beyond_the_end_of_the_stream_survives_a_backup() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..2);
+    cluster
+        .add_durable("late", json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 5 }));
+    for (name, replicas) in [("replicated", 3), ("remote", 1)] {
+        cluster.add_durable(name, json!({ "num_replicas": replicas }));
+        cluster.call_ok(&format!("CONSUMER.RESET.S.{name}"), json!({ "seq": 5 }));
+    }
+    let other = (cluster.leader("S.remote") + 1) % 3;
+    cluster.hand_over("S", other);
+    cluster.seconds(1);
+
+    let (backup, chunks) = back_up(&mut cluster);
+    cluster.api(0, "STREAM.DELETE.S", "");
+    restore(&mut cluster, &backup["config"], &chunks);
+    cluster.seconds(10);
+    cluster.fill(2..6);
+    for name in ["late", "replicated", "remote"] {
+        assert_eq!(cluster.consume(name, 10), numbers(4..6), "{name}");
+    }
+}
+
 /// The removals that the leader had proposed or put off ended with its log.
 #[test]
 #[ignore = "long"]

@@ -7,6 +7,7 @@
 //! uvarint pending | if any: varint base seconds, then for each
 //!     uvarint stream - floor | uvarint consumer - floor | varint base - seconds
 //! uvarint redelivered | for each: uvarint stream - floor | uvarint count
+//! optional: u8 2 | uvarint stream end
 //! ```
 //! Differences wrap, so that an entry below the floor survives. Times keep whole seconds. Version
 //! 1 had no consumer sequence, added to the base, and counted delivered from the floor.
@@ -21,6 +22,8 @@ use crate::util::work_counter;
 
 const MAGIC: u8 = 22;
 const VERSION: u8 = 2;
+/// Our extension, behind the last entry, where the Go server and version 0.1 do not look.
+const STREAM_END: u8 = 2;
 const SECOND: i64 = 1_000_000_000;
 
 /// The encoded state. `now` becomes the base of the times.
@@ -49,6 +52,11 @@ pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
     for (stream, count) in state.redelivered.iter() {
         put_uvarint(&mut out, stream.get().wrapping_sub(floor.stream.get()));
         put_uvarint(&mut out, *count);
+    }
+
+    if !state.stream_end.is_zero() {
+        out.push(STREAM_END);
+        put_uvarint(&mut out, state.stream_end.get());
     }
     out
 }
@@ -128,6 +136,12 @@ fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
         if stream > 0 && count > 0 {
             state.redelivered.insert(stream.into(), count);
         }
+    }
+
+    if let Some((&STREAM_END, mut rest)) = input.split_first()
+        && let Some(end) = take_uvarint(&mut rest)
+    {
+        state.stream_end = end.into();
     }
     Some(state)
 }

@@ -28,9 +28,6 @@ const META_KEY: &str = "meta.key";
 const STATE: &str = "o.dat";
 /// Holds the state while keys are being changed.
 const STATE_SIDE: &str = "o.dat.new";
-/// Follows the state in `o.dat` if a reset has put it beyond the end of the stream. The Go server
-/// ignores it.
-const RESET_AHEAD: u8 = 1;
 /// About what a pending or redelivered message takes in an encoded state.
 const BYTES_PER_MESSAGE: u64 = 8;
 
@@ -67,28 +64,21 @@ pub struct ConsumerFiles {
     name: Box<str>,
     created: DateTime,
     key: Option<Box<AssetKey>>,
-    has_state: bool,
-    /// What the next job does before anything else.
-    first: Option<Box<DiskJob>>,
+    first: Option<Box<FirstWrites>>,
+}
+
+/// What the next job does before anything else.
+#[derive(Debug, Default)]
+struct FirstWrites {
+    job: DiskJob,
     /// Whether a response waits for that job.
     is_awaited: bool,
     /// No job has started since the consumer was created, so its files can be written in place.
     is_fresh: bool,
-    /// See [`RESET_AHEAD`].
-    pub(super) is_reset_ahead: bool,
-}
-
-/// The content of `o.dat`, in the clear.
-fn encode_state(state: &ConsumerState, is_reset_ahead: bool, now: Timestamp) -> Vec<u8> {
-    let mut plain = codec::encode(state, now);
-    if is_reset_ahead && state.delivered.consumer.is_zero() {
-        plain.push(RESET_AHEAD);
-    }
-    plain
 }
 
 impl ConsumerFiles {
-    /// Opens a consumer's directory, making what is missing, and reads the state.
+    /// Opens a consumer's directory, making what is missing, and reads the state if it has one.
     ///
     /// Files in the clear are encrypted when there are keys now; files of another cipher or of
     /// the previous key are written anew. A directory that cannot be filled is removed again.
@@ -97,18 +87,9 @@ impl ConsumerFiles {
         name: &str,
         created: DateTime,
         config: &ConsumerConfig,
-    ) -> StoreResult<(Self, ConsumerState)> {
-        let mut files = ConsumerFiles {
-            directory,
-            name: name.into(),
-            created,
-            key: None,
-            has_state: false,
-            first: None,
-            is_awaited: false,
-            is_fresh: false,
-            is_reset_ahead: false,
-        };
+    ) -> StoreResult<(Self, Option<ConsumerState>)> {
+        let mut files =
+            ConsumerFiles { directory, name: name.into(), created, key: None, first: None };
 
         let is_new = !files.exists(META)?;
         let is_empty = is_new && !files.exists(STATE)?;
@@ -121,7 +102,7 @@ impl ConsumerFiles {
         }
 
         let opened = if is_empty {
-            files.create(config).map(|()| ConsumerState::default())
+            files.create(config).map(|()| None)
         } else {
             files.open_files(config, is_new)
         };
@@ -142,7 +123,7 @@ impl ConsumerFiles {
 
     /// Makes the files of a new consumer.
     fn create(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
-        self.is_fresh = true;
+        self.first.get_or_insert_default().is_fresh = true;
         if let Some(encryption) = self.directory.encryption.clone() {
             let (key, file) = encryption.generate(&self.context(), &mut self.random());
             self.key = Some(Box::new(key));
@@ -153,15 +134,15 @@ impl ConsumerFiles {
         }
 
         let path = self.path();
-        self.first.get_or_insert_default().creates(path);
+        self.first.get_or_insert_default().job.creates(path);
         if self.is_synced() {
             let disk = self.directory.disk.clone();
             let path = self.path();
             let first = self.first.get_or_insert_default();
             for changed in path.ancestors().take(2) {
-                first.sync_dir(disk.clone(), changed.to_path_buf());
+                first.job.sync_dir(disk.clone(), changed.to_path_buf());
             }
-            self.is_awaited = config.is_durable();
+            first.is_awaited = config.is_durable();
         }
         Ok(())
     }
@@ -170,18 +151,18 @@ impl ConsumerFiles {
         let disk = self.directory.disk.clone();
         let path = self.path().join(file);
         disk::write_new(disk.as_ref(), &path, content).map_err(|error| self.error(file, &error))?;
-        self.first.get_or_insert_default().sync_named(disk, path);
+        self.first.get_or_insert_default().job.sync_named(disk, path);
         Ok(())
     }
 
-    fn open_files(&mut self, config: &ConsumerConfig, is_new: bool) -> StoreResult<ConsumerState> {
+    fn open_files(
+        &mut self,
+        config: &ConsumerConfig,
+        is_new: bool,
+    ) -> StoreResult<Option<ConsumerState>> {
         let rewrite = self.open_key()?;
         let plain = self.read_state()?;
-        self.has_state = plain.is_some();
-        let state = plain.as_deref().map_or(Ok(ConsumerState::default()), codec::decode)?;
-        // A state without deliveries has no entries, so its encoding ends with a count of zero.
-        self.is_reset_ahead = state.delivered.consumer.is_zero()
-            && plain.as_ref().is_some_and(|plain| plain.ends_with(&[0, 0, RESET_AHEAD]));
+        let state = plain.as_deref().map(codec::decode).transpose()?;
         if rewrite {
             self.change_key(config, plain)?;
         } else if is_new {
@@ -266,11 +247,6 @@ impl ConsumerFiles {
         })
     }
 
-    /// Whether a state was ever written.
-    pub(super) fn has_state(&self) -> bool {
-        self.has_state
-    }
-
     /// `meta.inf` as it is stored, and its checksum.
     fn meta_files(&mut self, config: &ConsumerConfig) -> StoreResult<[(&'static str, Vec<u8>); 2]> {
         let json = encode_meta(&self.name, self.created, config)?;
@@ -292,8 +268,9 @@ impl ConsumerFiles {
         let disk = self.directory.disk.clone();
         let path = self.path();
         let files = files.into_iter().map(|(file, content)| (path.join(file), content)).collect();
-        self.first.get_or_insert_default().replace_together(disk, path, files);
-        self.is_awaited = true;
+        let first = self.first.get_or_insert_default();
+        first.job.replace_together(disk, path, files);
+        first.is_awaited = true;
         Ok(())
     }
 
@@ -304,46 +281,40 @@ impl ConsumerFiles {
         state: &ConsumerState,
         now: Timestamp,
     ) -> StoreResult<bool> {
-        if self.is_fresh {
-            let bytes = self.seal(encode_state(state, self.is_reset_ahead, now));
+        let is_fresh = self.first.as_ref().is_some_and(|first| first.is_fresh);
+        if is_fresh {
+            let bytes = self.seal(codec::encode(state, now));
             self.write_new(STATE, &bytes)?;
-            self.has_state = true;
         }
-        Ok(self.is_fresh)
+        Ok(is_fresh)
     }
 
     /// Writes an encoded state.
     fn write_state(&mut self, encoded: &[u8]) -> StoreResult<()> {
         let bytes = self.seal(encoded.to_vec());
-        self.replace(STATE, &bytes)?;
-        self.has_state = true;
-        Ok(())
+        self.replace(STATE, &bytes)
     }
 
     /// Whether a response waits for files that are not yet durable.
     pub(super) fn is_awaited(&self) -> bool {
-        self.is_awaited
+        self.first.as_ref().is_some_and(|first| first.is_awaited)
     }
 
     /// Writes what is to be written, with the state if there is a new one. The job encodes it,
     /// which can take long.
     pub(super) fn job(&mut self, state: Option<ConsumerState>, now: Timestamp) -> DiskJob {
-        let mut job = self.first.take().map(|job| *job).unwrap_or_default();
-        self.is_awaited = false;
-        self.is_fresh = false;
+        let mut job = self.first.take().map(|first| first.job).unwrap_or_default();
 
         if let Some(state) = state {
             let key = self.key.clone();
             let directory = self.directory.clone();
             let len = BYTES_PER_MESSAGE * (state.pending.len() + state.redelivered.len()) as u64;
-            let is_reset_ahead = self.is_reset_ahead;
-            let content = move || match (encode_state(&state, is_reset_ahead, now), &key) {
+            let content = move || match (codec::encode(&state, now), &key) {
                 (plain, Some(key)) => key.seal(&plain, &mut |bytes| (directory.random)(bytes)),
                 (plain, None) => plain,
             };
             let ConsumerDirectory { disk, durability, .. } = &*self.directory;
             job.replace_with(disk.clone(), self.path().join(STATE), len, content, *durability);
-            self.has_state = true;
         }
         job
     }

@@ -42,7 +42,7 @@ pub struct ConsumerStore {
     files: Option<ConsumerFiles>,
     /// Whether the state differs from what was written.
     dirty: bool,
-    /// Whether the state was taken over from elsewhere.
+    /// Whether the state was taken over from elsewhere, or is in the files.
     was_set: bool,
     /// When the next write may happen.
     write_from: Timestamp,
@@ -57,7 +57,7 @@ impl ConsumerStore {
     /// # Errors
     /// [`StoreError::BadConsumerConfig`] without a name.
     pub fn in_memory(name: &str, config: ConsumerConfig) -> StoreResult<Self> {
-        Self::with(name, config, |_| Ok((None, ConsumerState::default())))
+        Self::with(name, config, |_| Ok((None, None)))
     }
 
     /// A store in files, made or recovered.
@@ -84,7 +84,9 @@ impl ConsumerStore {
     fn with(
         name: &str,
         config: ConsumerConfig,
-        open: impl FnOnce(&ConsumerConfig) -> StoreResult<(Option<ConsumerFiles>, ConsumerState)>,
+        open: impl FnOnce(
+            &ConsumerConfig,
+        ) -> StoreResult<(Option<ConsumerFiles>, Option<ConsumerState>)>,
     ) -> StoreResult<Self> {
         if name.is_empty() {
             return Err(StoreError::BadConsumerConfig);
@@ -93,10 +95,10 @@ impl ConsumerStore {
         let write_from = Timestamp::ZERO;
         Ok(ConsumerStore {
             config,
-            state,
+            was_set: state.is_some(),
+            state: state.unwrap_or_default(),
             files,
             dirty: false,
-            was_set: false,
             write_from,
             under_way: None,
             closed: false,
@@ -129,9 +131,7 @@ impl ConsumerStore {
 
     /// Whether anything was ever delivered or written.
     pub fn has_state(&self) -> bool {
-        self.was_set
-            || self.state.has_delivered()
-            || self.files.as_ref().is_some_and(ConsumerFiles::has_state)
+        self.was_set || self.state.has_delivered()
     }
 
     /// Sets where the consumer starts, which is to be written at once.
@@ -155,36 +155,25 @@ impl ConsumerStore {
     /// # Errors
     /// The write failed.
     pub fn reset(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
-        self.reset_in_stream(sequence, sequence, now)
+        self.reset_in_stream(sequence, StreamSequence::ZERO, now)
     }
 
-    /// Like [`ConsumerStore::reset`], and records whether `sequence` is beyond the stream's `last`.
+    /// Like [`ConsumerStore::reset`], with a [`ConsumerState::stream_end`].
     pub(super) fn reset_in_stream(
         &mut self,
         sequence: StreamSequence,
-        last: StreamSequence,
+        stream_end: StreamSequence,
         now: Timestamp,
     ) -> StoreResult<()> {
         self.check_open()?;
-        if let Some(files) = &mut self.files {
-            files.is_reset_ahead = sequence > last;
-        }
-        self.state = ConsumerState::default();
+        self.state = ConsumerState { stream_end, ..ConsumerState::default() };
         self.set_starting(sequence, now)
     }
 
-    /// Whether the consumer is still where a reset beyond the end of the stream has put it. Its state
-    /// alone looks like that of a new consumer whose stream has lost its last messages.
-    pub(super) fn is_reset_ahead(&self) -> bool {
-        self.state.delivered.consumer.is_zero()
-            && self.files.as_ref().is_some_and(|files| files.is_reset_ahead)
-    }
-
-    /// Ends [`ConsumerStore::is_reset_ahead`] if the position changes to `delivered`.
-    fn record_move(&mut self, delivered: SequencePair) {
-        if let Some(files) = &mut self.files {
-            files.is_reset_ahead &= delivered == self.state.delivered;
-        }
+    /// Sets [`ConsumerState::stream_end`].
+    pub(super) fn set_stream_end(&mut self, end: StreamSequence) {
+        self.state.stream_end = end;
+        self.changed(true, ());
     }
 
     /// A message was delivered: `count` times by now, the last time at `timestamp`.
@@ -230,7 +219,6 @@ impl ConsumerStore {
     /// Moves the last delivery and the floor forward, and forgets the pending messages up to that
     /// floor.
     pub fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
-        self.record_move(delivered);
         self.state.advance(delivered, floor);
         self.changed(true, ());
     }
@@ -247,7 +235,7 @@ impl ConsumerStore {
         self.changed(changed, ());
     }
 
-    /// Takes over a state that is not older.
+    /// Takes over a state that is not older, except for its [`ConsumerState::stream_end`].
     ///
     /// # Errors
     /// What is wrong with the state, and [`StoreError::OldUpdate`].
@@ -257,8 +245,8 @@ impl ConsumerStore {
         if state.is_older_than(&self.state) {
             return Err(StoreError::OldUpdate);
         }
-        self.record_move(state.delivered);
-        self.state = state;
+        self.state.record_move(state.delivered.stream);
+        self.state = ConsumerState { stream_end: self.state.stream_end, ..state };
         self.changed(true, Ok(()))
     }
 
@@ -269,7 +257,6 @@ impl ConsumerStore {
     pub fn force_update(&mut self, state: ConsumerState, now: Timestamp) -> StoreResult<()> {
         self.check_open()?;
         state.check()?;
-        self.record_move(state.delivered);
         self.state = state;
         self.was_set = true;
         self.write(now)
@@ -369,6 +356,7 @@ impl ConsumerStore {
         let state = self.dirty.then(|| self.state.clone());
         let job = Arc::new(self.files.as_mut()?.job(state, now));
         self.write_from = now.saturating_add(WRITE_INTERVAL);
+        self.was_set |= self.dirty;
         self.dirty = false;
         self.under_way = Some(job.clone());
         Some(job)
@@ -391,7 +379,9 @@ impl ConsumerStore {
     fn write(&mut self, now: Timestamp) -> StoreResult<()> {
         let Some(files) = &mut self.files else { return Ok(()) };
         self.write_from = Timestamp::ZERO;
-        self.dirty = !files.write_first_state(&self.state, now)?;
+        let is_written = files.write_first_state(&self.state, now)?;
+        self.dirty = !is_written;
+        self.was_set |= is_written;
         Ok(())
     }
 

@@ -28,9 +28,27 @@ pub struct ConsumerState {
     pub pending: PendingMap,
     /// How often messages were delivered again.
     pub redelivered: PagedMap<StreamSequence, u64>,
+    /// The stream's next sequence when the start was set, if the position alone would mislead;
+    /// else zero. See [`ConsumerState::is_reset_ahead`]. The Go server and version 0.1 drop it.
+    pub stream_end: StreamSequence,
 }
 
 impl ConsumerState {
+    /// Whether the consumer is still where a reset beyond the end of the stream has put it. Its
+    /// position looks like that of a new consumer whose stream has lost its last messages.
+    pub fn is_reset_ahead(&self) -> bool {
+        self.delivered.consumer.is_zero()
+            && !self.stream_end.is_zero()
+            && self.stream_end <= self.delivered.stream
+    }
+
+    /// Prepares a move to `position` without a delivery, which must not look like a reset.
+    pub(super) fn record_move(&mut self, position: StreamSequence) {
+        if position != self.delivered.stream && self.stream_end <= position {
+            self.stream_end = StreamSequence::ZERO;
+        }
+    }
+
     /// Whether anything was delivered, or a start was set.
     pub fn has_delivered(&self) -> bool {
         !self.delivered.consumer.is_zero() || !self.delivered.stream.is_zero()
@@ -70,6 +88,7 @@ impl ConsumerState {
     }
 
     pub(super) fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
+        self.record_move(delivered.stream);
         for (own, other) in [(&mut self.delivered, delivered), (&mut self.ack_floor, floor)] {
             own.consumer = own.consumer.max(other.consumer);
             own.stream = own.stream.max(other.stream);
@@ -109,6 +128,7 @@ impl ConsumerState {
         if sequence <= self.delivered.stream {
             return false;
         }
+        self.record_move(sequence);
         self.delivered.stream = sequence;
         if policy == AckPolicy::None {
             self.ack_floor.stream = sequence;

@@ -254,6 +254,7 @@ fn entries_below_the_floor_survive() {
         ack_floor: pair(5, 5),
         pending: [(2.into(), entry)].into(),
         redelivered: [(3.into(), 4)].into(),
+        stream_end: 300.into(),
     };
     assert_eq!(codec::decode(&codec::encode(&state, NOW)), Ok(state));
 }

@@ -171,6 +171,11 @@ impl ConsumerEntry {
         self.consumer.position()
     }
 
+    /// The [`ConsumerState::stream_end`] of a consumer that runs here.
+    pub fn stream_end(&self) -> StreamSequence {
+        self.consumer.store().state().map_or(StreamSequence::ZERO, |state| state.stream_end)
+    }
+
     /// The pull requests that wait, or whose messages wait for a commit.
     pub fn open_requests(&self) -> Vec<OpenPull> {
         let mut replies = self.consumer.waiting_requests();

@@ -516,3 +516,19 @@ fn damage_that_a_backup_meets_counts_as_lost_and_the_next_backup_works() {
         assert_eq!(restored["state"]["messages"], 2, "{restored}");
     }
 }
+
+#[test]
+fn a_reset_beyond_the_end_survives_a_restore_and_the_next_restart() {
+    let mut bench = Bench::new();
+    bench.create("S", "");
+    bench.request("S", "x");
+    bench.consumer("S", "c", "");
+    assert_eq!(code(&bench.api("CONSUMER.RESET.S.c", r#"{"seq":9}"#)), 0);
+    let (_, archive) = bench.snapshot("S", "");
+
+    let disk = Arc::new(SimDisk::new(1));
+    let mut other = Bench::on(disk.clone());
+    assert_eq!(code(&other.restore("S", r#"{"config":{"name":"S"}}"#, &archive)), 0);
+    let mut other = other.restarted(&disk);
+    assert_eq!(other.api("CONSUMER.INFO.S.c", "")["delivered"]["stream_seq"], 8);
+}
