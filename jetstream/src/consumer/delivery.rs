@@ -383,9 +383,14 @@ impl Consumer {
             }
         }
 
-        while let Some(sequence) =
-            self.skip_list.as_ref().and_then(|list| list.sequences.keys().next().copied())
-        {
+        while let Some(list) = &mut self.skip_list {
+            let Some(sequence) = list.sequences.keys().next().copied() else {
+                // It is not built yet. Messages that the stream still lacks may never come, and a
+                // shorter list only skips less.
+                list.resume = list.resume.min(turn.store.fast_state().last_seq);
+                self.recount(turn);
+                return Err(Stall::Searching);
+            };
             match self.load(turn, sequence, allowance)? {
                 Ok(Some(message)) => {
                     return Ok(Candidate { message, count: 1, origin: Origin::SkipList });
@@ -446,7 +451,9 @@ impl Consumer {
 
     /// Resumes the stream once the skip list is used up.
     pub(super) fn end_empty_skip_list(&mut self) {
-        if let Some(list) = self.skip_list.take_if(|list| list.sequences.is_empty()) {
+        if let Some(list) =
+            self.skip_list.take_if(|list| list.is_built && list.sequences.is_empty())
+        {
             self.progress.next_stream = self.progress.next_stream.max(list.resume.next());
         }
     }

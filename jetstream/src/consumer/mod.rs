@@ -364,7 +364,7 @@ impl Consumer {
             self.progress.reconcile(highest);
             self.store.force_update(self.progress.to_state(), turn.now)?;
         }
-        Ok(())
+        self.restore_skip_list(may_have_lost.then_some(last))
     }
 
     /// Sets up the indexes, counts and timers. One that is `recovering` starts within a turn, and
@@ -374,7 +374,7 @@ impl Consumer {
         self.configure_dead_letters(turn);
         self.forget_removed_redeliveries(turn);
 
-        if recovering {
+        if recovering || self.skip_list.as_ref().is_some_and(|list| !list.is_built) {
             // Lists and monitoring show this upper bound until a job has counted.
             self.num_pending.set(turn.store.fast_state().messages);
             self.recount(turn);

@@ -35,17 +35,33 @@ pub struct Count {
 pub struct Counted {
     count: Count,
     pending: StoreResult<Pending>,
+    /// The skip list, if the count had to build it.
+    built: Option<Box<SkipList>>,
 }
 
 impl Count {
     /// Counts the matching messages in `store`.
     pub fn of(self, store: &mut dyn Store) -> Counted {
-        let pending = self.pending(store);
-        Counted { count: self, pending }
+        let built = match self.build_list(store) {
+            Ok(built) => built.map(Box::new),
+            Err(error) => return Counted { count: self, pending: Err(error), built: None },
+        };
+        let pending = self.pending(built.as_deref().or(self.skip_list.as_deref()), store);
+        Counted { count: self, pending, built }
     }
 
-    fn pending(&self, store: &mut dyn Store) -> StoreResult<Pending> {
-        let Some(list) = &self.skip_list else {
+    /// Builds the skip list of a restored consumer, unless a replay has yet to bring its messages.
+    fn build_list(&self, store: &mut dyn Store) -> StoreResult<Option<SkipList>> {
+        match &self.skip_list {
+            Some(list) if !list.is_built && list.resume <= store.fast_state().last_seq => {
+                SkipList::build(&self.filter, self.from, list.resume, store).map(Some)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn pending(&self, list: Option<&SkipList>, store: &mut dyn Store) -> StoreResult<Pending> {
+        let Some(list) = list else {
             // With one message for each subject, counting the subjects is as exact and faster.
             let by_subject = self.last_per_subject && store.config().max_msgs_per_subject == 1;
             return store.num_pending(self.from, &self.filter, by_subject);
@@ -160,6 +176,10 @@ impl Consumer {
 
     fn set_count(&mut self, counted: Counted) {
         self.is_count_stale = false;
+        if counted.built.is_some() {
+            self.skip_list = counted.built;
+            self.end_empty_skip_list();
+        }
         self.set_pending(counted.pending);
     }
 

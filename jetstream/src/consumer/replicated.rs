@@ -129,6 +129,9 @@ impl Consumer {
         let started = std::mem::take(&mut self.effects);
         if !is_known {
             self.propose(ConsumerOp::Skip(self.progress.next_stream));
+            if let Some(end) = self.skip_list.as_ref().map(|list| list.resume.next()) {
+                self.propose(ConsumerOp::StreamEnd(end));
+            }
         } else if self.config().sourcing && self.progress.delivered().consumer.is_zero() {
             self.propose(ConsumerOp::Reset(self.progress.floor.stream.next(), Bytes::new()));
         } else if let Some(before) = self.committed_state() {
@@ -196,7 +199,6 @@ impl Consumer {
 
     /// The last delivery, if another server needs nothing else to go on from there.
     pub(crate) fn position(&self) -> Option<SequencePair> {
-        // Without the list of `last_per_subject`, the other server delivers more, and skips nothing.
         (self.config().ack_policy == AckPolicy::None).then(|| self.progress.delivered())
     }
 

@@ -27,6 +27,24 @@ pub(super) struct SkipList {
     pub(super) sequences: PagedMap<StreamSequence, ()>,
     /// Where the check for purged messages goes on; zero if none is unfinished.
     pub(super) purge_cursor: StreamSequence,
+    /// Only `resume` is stored. After a restart, the next count finds `sequences` again.
+    pub(super) is_built: bool,
+}
+
+impl SkipList {
+    /// Lists the last message up to `resume` of each matching subject, except those before `from`.
+    pub(super) fn build(
+        filter: &SubjectFilter,
+        from: StreamSequence,
+        resume: StreamSequence,
+        store: &mut dyn Store,
+    ) -> StoreResult<SkipList> {
+        let filters: Vec<SubjectFilter> = filter.parts().into_iter().cloned().collect();
+        let last = store.multi_last_sequences(&filters, resume, 0)?;
+        let left = last.into_iter().filter(|sequence| (from..=resume).contains(sequence));
+        let sequences = left.map(|sequence| (sequence, ())).collect();
+        Ok(SkipList { resume, sequences, purge_cursor: StreamSequence::ZERO, is_built: true })
+    }
 }
 
 /// The highest start sequence: one past the last that a stream can have. A stored state with a
@@ -86,6 +104,30 @@ impl Consumer {
         Ok((missed < chosen).then(|| Progress::starting_at(missed).to_state()))
     }
 
+    /// Has a restored `last_per_subject` consumer go on with its initial messages. `lost_after` is
+    /// the stream's last sequence, if other messages may get the later ones.
+    pub(super) fn restore_skip_list(
+        &mut self,
+        lost_after: Option<StreamSequence>,
+    ) -> StoreResult<()> {
+        let is_wanted = self.config().deliver_policy == DeliverPolicy::LastPerSubject;
+        let Some(mut resume) = self.store.state()?.last_initial().filter(|_| is_wanted) else {
+            return Ok(());
+        };
+        if let Some(last) = lost_after.filter(|last| *last < resume) {
+            resume = last;
+            self.store.set_stream_end(last.next());
+        }
+
+        self.skip_list = Some(Box::new(SkipList {
+            resume,
+            sequences: PagedMap::default(),
+            purge_cursor: StreamSequence::ZERO,
+            is_built: false,
+        }));
+        Ok(())
+    }
+
     /// Finds the first message, and remembers it.
     pub(super) fn select_start(&mut self, turn: &mut Turn<'_>) -> StoreResult<()> {
         let state = turn.store.fast_state();
@@ -105,6 +147,9 @@ impl Consumer {
         let first = first.clamp(StreamSequence::new(1), MAX_START);
         let is_alone = config.replicas(turn.store.config()) <= 1;
         self.progress = Progress::starting_at(first);
+        if let Some(list) = &self.skip_list {
+            self.store.set_stream_end(list.resume.next());
+        }
         if is_alone {
             self.store.set_starting(first.previous(), turn.now)?;
         }
@@ -134,15 +179,10 @@ fn chosen_start(
             state.first_seq
         }
         DeliverPolicy::LastPerSubject => {
-            let filters: Vec<SubjectFilter> = filter.parts().into_iter().cloned().collect();
-            let last = store.multi_last_sequences(&filters, StreamSequence::ZERO, 0)?;
-            let first = last.first().copied();
+            let list = SkipList::build(filter, StreamSequence::ZERO, state.last_seq, store)?;
+            let first = list.sequences.keys().next().copied();
             if first.is_some() {
-                *skip_list = Some(Box::new(SkipList {
-                    resume: state.last_seq,
-                    sequences: last.into_iter().map(|sequence| (sequence, ())).collect(),
-                    purge_cursor: StreamSequence::ZERO,
-                }));
+                *skip_list = Some(Box::new(list));
             }
             first.unwrap_or(state.last_seq)
         }

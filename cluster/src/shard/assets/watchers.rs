@@ -20,8 +20,8 @@ use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::replica::pull_requests;
 use jetstream::config::AckPolicy;
-use jetstream::shard::{AssetId, ConsumerEntry, ConsumerId};
-use jetstream::types::SequencePair;
+use jetstream::shard::{AssetId, ConsumerId};
+use jetstream::types::{SequencePair, StreamSequence};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::VecDeque;
@@ -46,6 +46,8 @@ struct Move {
     group: String,
     from: [u8; 8],
     delivered: SequencePair,
+    #[serde(default)]
+    stream_end: StreamSequence,
 }
 
 struct Watcher {
@@ -129,8 +131,9 @@ impl Watcher {
         let is_go = leader.and_then(|it| cx.nodes.get(it)).is_some_and(|it| it.is_go);
         let is_ready = leader.is_some() && (!is_go || cx.shards.view().is_current);
         let is_due = is_ready && self.request_due <= cx.time;
-        let position = cx.engine.consumer(self.id).and_then(ConsumerEntry::position);
-        let Some(delivered) = position.filter(|_| is_due) else { return true };
+        let position =
+            cx.engine.consumer(self.id).and_then(|it| Some((it.position()?, it.stream_end())));
+        let Some((delivered, stream_end)) = position.filter(|_| is_due) else { return true };
 
         let assigned = ConsumerAssignment::clone(assigned);
         let request = Move {
@@ -140,11 +143,12 @@ impl Watcher {
             group: assigned.group.name.clone(),
             from: cx.own.0,
             delivered,
+            stream_end,
         };
         cx.with_stream(self.id, |it, cx| it.drain_consumer(self.id, cx));
         pull_requests::pass_on(self.id, cx);
         if is_go {
-            propose_move(assigned, peers, delivered, cx);
+            propose_move(assigned, peers, delivered, stream_end, cx);
             // Nothing checks a forwarded assignment, so a second one would set the watcher back.
             self.request_due = Time::MAX;
         } else {
@@ -173,7 +177,7 @@ pub(crate) fn destinations(stream: &Group, from: PeerId, cx: &ClusterContext<'_>
 
 /// Serves a [`Move`] as the meta leader. One that is repeated or out of date changes nothing.
 pub(crate) fn reassign(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<(), Malformed> {
-    let Move { account, stream, consumer, group, from, delivered } =
+    let Move { account, stream, consumer, group, from, delivered, stream_end } =
         serde_json::from_slice(payload).map_err(|error| Malformed(error.to_string()))?;
     let Ok(parent) = cx.meta.planned_stream(&account, &stream) else { return Ok(()) };
     let Ok(moved) = cx.meta.planned_consumer(&account, &stream, &consumer) else {
@@ -181,7 +185,7 @@ pub(crate) fn reassign(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<()
     };
     let peers = destinations(&parent.group, PeerId(from), cx);
     if moved.group.name == group && is_watcher_on(PeerId(from), &moved) && !peers.is_empty() {
-        propose_move(moved, peers, delivered, cx);
+        propose_move(moved, peers, delivered, stream_end, cx);
     }
     Ok(())
 }
@@ -191,6 +195,7 @@ pub(crate) fn propose_move(
     mut watcher: ConsumerAssignment,
     mut peers: Vec<PeerId>,
     delivered: SequencePair,
+    stream_end: StreamSequence,
     cx: &mut ClusterContext<'_>,
 ) {
     shuffle(&mut peers, cx.random);
@@ -199,7 +204,7 @@ pub(crate) fn propose_move(
     watcher.group.preferred = peers.first().copied();
     watcher.group.peers = peers;
 
-    let state = json!({ "delivered": delivered, "ack_floor": delivered });
+    let state = json!({ "delivered": delivered, "ack_floor": delivered, "stream_end": stream_end });
     watcher.state = Some(state.to_string().as_bytes().into());
     watcher.reply.clear();
     cx.forward_proposal(Op::AssignConsumer(watcher));

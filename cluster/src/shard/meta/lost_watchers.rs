@@ -66,7 +66,7 @@ impl LostWatchers {
         let position =
             SequencePair { consumer: UNEXPECTED_SEQUENCE.into(), stream: StreamSequence::ZERO };
         for (watcher, peers) in moves {
-            propose_move(watcher, peers, position, cx);
+            propose_move(watcher, peers, position, StreamSequence::ZERO, cx);
         }
     }
 }

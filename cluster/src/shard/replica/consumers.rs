@@ -246,8 +246,7 @@ impl ConsumerReplica {
         // Where a new consumer starts depends on the stream's last message.
         let is_ready = self.decoding.is_none()
             && replica_status.is_consistent
-            && (has_waited
-                || !cx.engine.entry(id).is_some_and(|entry| entry.lacks_pending_subjects(id)))
+            && (has_waited || !cx.engine.entry(id).is_some_and(|entry| entry.lacks_subjects(id)))
             && (replica_status.is_current
                 || cx.engine.consumer(id).is_some_and(ConsumerEntry::has_start));
         if self.leads.is_none() || self.delivers || self.failure.is_some() || !is_ready {

@@ -219,6 +219,33 @@ fn a_backup_has_the_consumers_of_other_servers_or_fails() {
     }
 }
 
+#[test]
+fn last_per_subject_skips_superseded_values_after_any_interruption() {
+    for (event, replicas) in [("step-down", 3), ("restart", 3), ("restart", 1), ("backup", 3)] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.leading("S");
+        cluster.send("s.first", "", "first");
+        cluster.fill(0..3);
+        cluster.add_consumer(json!({
+            "deliver_policy": "last_per_subject", "filter_subject": "s.>", "num_replicas": replicas,
+        }));
+        assert_eq!(cluster.consume("c", 1), ["first"]);
+        cluster.fill(3..5);
+
+        match event {
+            "step-down" => cluster.step_down("S.c"),
+            "restart" => cluster.restart_all(true),
+            _ => {
+                let (backup, chunks) = back_up(&mut cluster);
+                cluster.api(0, "STREAM.DELETE.S", "");
+                restore(&mut cluster, &backup["config"], &chunks);
+            }
+        }
+        cluster.seconds(10);
+        assert_eq!(cluster.consume("c", 10), numbers(2..5), "{event}, R{replicas}");
+    }
+}
+
 /// A backup cut every position to the stream's last message.
 #[test]
 fn a_start_beyond_the_end_of_the_stream_survives_a_backup() {

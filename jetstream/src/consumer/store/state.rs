@@ -29,7 +29,8 @@ pub struct ConsumerState {
     /// How often messages were delivered again.
     pub redelivered: PagedMap<StreamSequence, u64>,
     /// The stream's next sequence when the start was set, if the position alone would mislead;
-    /// else zero. See [`ConsumerState::is_reset_ahead`]. The Go server and version 0.1 drop it.
+    /// else zero. See [`ConsumerState::is_reset_ahead`] and [`ConsumerState::last_initial`].
+    /// The Go server and version 0.1 drop it.
     pub stream_end: StreamSequence,
 }
 
@@ -40,6 +41,12 @@ impl ConsumerState {
         self.delivered.consumer.is_zero()
             && !self.stream_end.is_zero()
             && self.stream_end <= self.delivered.stream
+    }
+
+    /// The sequence up to which `last_per_subject` skips superseded messages, unless the consumer
+    /// has reached it.
+    pub fn last_initial(&self) -> Option<StreamSequence> {
+        Some(self.stream_end.previous()).filter(|last| self.delivered.stream < *last)
     }
 
     /// Prepares a move to `position` without a delivery, which must not look like a reset.

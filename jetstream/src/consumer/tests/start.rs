@@ -197,3 +197,42 @@ fn start_sequence_ahead_of_the_stream_survives_a_restart() {
     fixture.publish_many(4);
     assert_eq!(fixture.take_sequences(), [4, 5]);
 }
+
+/// The list was only in memory, so superseded values followed a restart.
+#[test]
+fn last_per_subject_delivers_the_same_wherever_a_restart_comes() {
+    // The last message that the restart leaves, and all deliveries.
+    for (kept, expected) in [(7, vec![1, 4, 5, 6, 7, 8, 9]), (4, vec![1, 3, 4, 5, 6])] {
+        let most = if kept == 7 { 5 } else { 1 };
+        for before in 0..=most {
+            let mut store = memory(stream(|_| {}));
+            for subject in ["a", "b", "c", "b", "c"] {
+                let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
+                store.store_message(message, START).expect("stored");
+            }
+            while store.poll_effect().is_some() {}
+            let config = pull(|config| {
+                config.deliver_policy = DeliverPolicy::LastPerSubject;
+                config.filter_subject = ">".to_owned();
+            });
+            let mut fixture = Fixture::on(store, config);
+            fixture.publish("b", "");
+            fixture.publish("b", "");
+            (0..before).for_each(|_| fixture.pull("r", "1"));
+            let mut got = fixture.take_sequences();
+            if kept < 7 {
+                fixture.store.truncate(StreamSequence::new(kept), START).expect("open");
+                while fixture.store.poll_effect().is_some() {}
+            }
+
+            let mut fixture = fixture.restarted();
+            fixture.publish("c", "");
+            fixture.publish("c", "");
+            let mut fixture = fixture.restarted();
+            assert_eq!(fixture.info().num_pending, (expected.len() - got.len()) as u64);
+            fixture.pull("r", "9");
+            got.extend(fixture.take_sequences());
+            assert_eq!(got, expected, "after {before}");
+        }
+    }
+}

@@ -518,13 +518,14 @@ impl StreamEntry {
             })
     }
 
-    /// Whether a consumer keeps order per key, and has pending messages that the local replica of
-    /// its stream has not reached.
-    pub fn lacks_pending_subjects(&self, id: ConsumerId) -> bool {
+    /// Whether the local replica of the stream has not reached messages whose subjects a consumer
+    /// must know: pending ones for order per key, or the initial ones of `last_per_subject`.
+    pub fn lacks_subjects(&self, id: ConsumerId) -> bool {
         let Some(entry) = self.consumers.get(id) else { return false };
-        let pending = entry.consumer.committed_state().and_then(|it| it.pending.last_key_value());
-        entry.consumer.config().max_ack_pending_per_subject().is_some()
-            && pending.map(|(last, _)| *last) > Some(self.stream.last_sequence())
+        let Some(state) = entry.consumer.committed_state() else { return false };
+        let keeps_order = entry.consumer.config().max_ack_pending_per_subject().is_some();
+        let pending = state.pending.last_key_value().map(|(last, _)| *last).filter(|_| keeps_order);
+        pending.max(state.last_initial()) > Some(self.stream.last_sequence())
     }
 
     /// Starts a job that writes the state of a replica to the consumer's own files, and then runs

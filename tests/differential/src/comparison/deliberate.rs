@@ -890,6 +890,17 @@ const TABLE: &[Deliberate] = &[
                 && cx.config(at)["deliver_policy"] == "last_per_subject"
         },
     },
+    Deliberate {
+        sentence: "A `last_per_subject` consumer skips superseded values after a restart",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_further = at.has("delivered/stream_seq") && at.is_left_ahead();
+            let has_fewer =
+                (at.has("delivered/consumer_seq") || at.has("num_pending")) && !at.is_left_ahead();
+            (is_further || has_fewer) && cx.is_last_per_subject(at) && cx.steps().any(Step::reloads)
+        },
+    },
 ];
 
 /// Returns the deliberate difference that a mismatch is a case of. `before` has the places that
