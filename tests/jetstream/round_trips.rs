@@ -272,6 +272,7 @@ proptest! {
             ConsumerOp::Dropped(stream),
             ConsumerOp::Acked { consumer, stream },
             ConsumerOp::Skip(stream),
+            ConsumerOp::Pinned(reply.clone()),
             ConsumerOp::StreamEnd(stream),
             ConsumerOp::Reset(stream, reply.clone()),
             ConsumerOp::PullAdded(reply.clone()),

@@ -24,6 +24,8 @@ const DEFERRABLE: u8 = 1;
 
 /// The "reply subject" of [`ConsumerOp::StreamEnd`], before the sequence.
 const STREAM_END: &[u8] = b" end ";
+/// The "reply subject" of [`ConsumerOp::Pinned`], before the id.
+const PINNED: &[u8] = b" pin ";
 
 /// Reads an entry of the log.
 ///
@@ -65,6 +67,8 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
         PULL_REMOVED => {
             if let Some(mut end) = body.strip_prefix(STREAM_END) {
                 ConsumerOp::StreamEnd(take_uvarint(&mut end).ok_or_else(bad)?.into())
+            } else if let Some(id) = body.strip_prefix(PINNED) {
+                ConsumerOp::Pinned(entry.slice_ref(id))
             } else {
                 ConsumerOp::PullRemoved(entry.slice_ref(body))
             }
@@ -133,6 +137,11 @@ fn encode_into(op: &ConsumerOp, out: &mut Vec<u8>) {
             out.push(PULL_REMOVED);
             out.extend_from_slice(STREAM_END);
             put_uvarint(out, end.get());
+        }
+        ConsumerOp::Pinned(id) => {
+            out.push(PULL_REMOVED);
+            out.extend_from_slice(PINNED);
+            out.extend_from_slice(id);
         }
         ConsumerOp::PullAdded(reply) | ConsumerOp::PullRemoved(reply) => {
             out.push(if matches!(op, ConsumerOp::PullAdded(_)) {

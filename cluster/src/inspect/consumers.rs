@@ -93,8 +93,12 @@ impl ConsumerSources<'_> {
                 } else if entry.kind == EntryKind::Normal {
                     let op = consumer::decode(&entry.data)?;
                     op.apply_to(&mut store, 0);
-                    let is_pull =
-                        matches!(op, ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_));
+                    let is_pull = matches!(
+                        op,
+                        ConsumerOp::PullAdded(_)
+                            | ConsumerOp::PullRemoved(_)
+                            | ConsumerOp::Pinned(_)
+                    );
                     uncommitted += u64::from(!is_pull && record.entry.position().index > committed);
                 }
             }

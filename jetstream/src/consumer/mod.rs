@@ -268,8 +268,7 @@ impl Consumer {
         } else {
             let max = usize::try_from(config.max_waiting).unwrap_or(0);
             let ranked = config.priority_policy == PriorityPolicy::Prioritized;
-            let mut waiting = WaitingQueue::new(max, ranked);
-            waiting.inherits_pin = new.recovering && new.stream_is_replicated;
+            let waiting = WaitingQueue::new(max, ranked);
             Mode::Pull(Pull { waiting, last_used: turn.now, last_checked: turn.now, pin: None })
         };
 

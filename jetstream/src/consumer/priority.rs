@@ -5,10 +5,11 @@ use super::delivery::{PIN_ID, Stall};
 use super::pull::without_interest;
 use super::pull_request::PriorityRequest;
 use super::wait_queue::Served;
-use super::{Consumer, Mode, Turn};
+use super::{Consumer, ConsumerOp, Mode, Turn};
 use crate::config::PriorityPolicy;
 use crate::headers;
 use crate::util::time::Timestamp;
+use bytes::Bytes;
 use std::time::Duration;
 
 const PIN_ID_LEN: usize = 22;
@@ -165,10 +166,10 @@ impl Consumer {
         }
         request.id.clone_from(&id);
         let group = request.group.clone();
-        pull.waiting.inherits_pin = false;
         let deadline = Some(now.saturating_add(timeout));
         pull.pin =
             Some(Box::new(Pin { id: id.clone(), group: group.clone(), since: now, deadline }));
+        self.record_pin();
         let account = self.context.account.clone();
         self.advise(Event::Pinned { account, group, id }, now);
     }
@@ -176,17 +177,34 @@ impl Consumer {
     /// Takes over the former leader's pin from the first request that names it: one that the leader
     /// has passed on does so in its `header`, one of the pinned client by its id.
     pub(super) fn inherit_pin(&mut self, request: &PriorityRequest, header: &[u8], now: Timestamp) {
+        let named = headers::value(header, PIN_ID).unwrap_or(request.id.as_bytes());
+        let Some(id) = self.inheritable_pin().filter(|id| id.as_bytes() == named) else { return };
         let deadline = Some(now.saturating_add(self.priority_timeout()));
-        let Mode::Pull(pull) = &mut self.mode else { return };
-        let id = headers::value(header, PIN_ID).unwrap_or(request.id.as_bytes());
-        if pull.waiting.inherits_pin
-            && id.len() == PIN_ID_LEN
-            && id.iter().all(u8::is_ascii_alphanumeric)
-        {
-            let id = String::from_utf8_lossy(id).into_owned();
-            pull.pin =
-                Some(Box::new(Pin { id, group: request.group.clone(), since: now, deadline }));
-            pull.waiting.inherits_pin = false;
+        let pin = Pin { id: id.to_owned(), group: request.group.clone(), since: now, deadline };
+        if let Mode::Pull(pull) = &mut self.mode {
+            pull.pin = Some(Box::new(pin));
+            self.record_pin();
+        }
+    }
+
+    /// The id that the last leader has pinned, until this replica decides anything as leader.
+    pub(super) fn inheritable_pin(&self) -> Option<&str> {
+        self.committed.as_ref()?.pin.as_deref()
+    }
+
+    /// Sets [`Consumer::inheritable_pin`]; an empty id stands for none.
+    pub(crate) fn set_inheritable_pin(&mut self, id: &str) {
+        if let Some(committed) = &mut self.committed {
+            committed.pin = (id.len() == PIN_ID_LEN).then(|| id.into());
+        }
+    }
+
+    /// Tells the followers who is pinned now, so that none of them takes over a revoked id.
+    fn record_pin(&mut self) {
+        self.set_inheritable_pin("");
+        if !self.is_asleep() {
+            let id = Bytes::copy_from_slice(self.pinned_id().as_bytes());
+            self.propose(ConsumerOp::Pinned(id));
         }
     }
 
@@ -197,12 +215,13 @@ impl Consumer {
         let Mode::Pull(pull) = &mut self.mode else { return };
         pull.waiting.set_ranked(ranked);
         let pin = pull.pin.take();
+        self.set_inheritable_pin("");
         if self.is_asleep() {
             return;
         }
 
         if let Some(pin) = pin {
-            self.advise_unpinned(pin.group, "admin", now);
+            self.announce_unpinned(pin.group, "admin", now);
         }
         self.ready = true;
     }
@@ -234,19 +253,19 @@ impl Consumer {
     pub(super) fn pin_timed_out(&mut self, now: Timestamp) {
         let Mode::Pull(pull) = &mut self.mode else { return };
         let Some(pin) = pull.pin.take() else { return };
-        self.advise_unpinned(pin.group, "timeout", now);
+        self.announce_unpinned(pin.group, "timeout", now);
     }
 
     /// An operator unpins the client of a group. There need not be one.
     pub fn unpin(&mut self, group: &str, now: Timestamp) {
         if let Mode::Pull(pull) = &mut self.mode {
             pull.pin = None;
-            pull.waiting.inherits_pin = false;
-            self.advise_unpinned(group.to_owned(), "admin", now);
+            self.announce_unpinned(group.to_owned(), "admin", now);
         }
     }
 
-    fn advise_unpinned(&mut self, group: String, reason: &'static str, now: Timestamp) {
+    fn announce_unpinned(&mut self, group: String, reason: &'static str, now: Timestamp) {
+        self.record_pin();
         let account = self.context.account.clone();
         self.advise(Event::Unpinned { account, group, reason }, now);
         self.ready = true;

@@ -51,6 +51,8 @@ pub enum ConsumerOp {
     Reset(StreamSequence, Bytes),
     /// The [`ConsumerState::stream_end`] of the skip or reset before it.
     StreamEnd(StreamSequence),
+    /// The client with this id is pinned; none if it is empty.
+    Pinned(Bytes),
 }
 
 impl ConsumerOp {
@@ -79,7 +81,7 @@ impl ConsumerOp {
                 let _ = store.reset(next.previous(), Timestamp::ZERO);
             }
             ConsumerOp::StreamEnd(end) => store.set_stream_end(*end),
-            ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_) => {}
+            ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_) | ConsumerOp::Pinned(_) => {}
         }
     }
 }
@@ -99,6 +101,8 @@ pub(super) struct CommittedState {
     pub(super) clock_offset: i64,
     /// The encoding of `store`'s state, which a job fills in. Every change of the state drops it.
     pub(super) encoded: Option<EncodedState>,
+    /// The only pin that this replica may take over as leader. No snapshot has it.
+    pub(super) pin: Option<Box<str>>,
 }
 
 /// Whether an acknowledgement of all messages up to `last` covers too many for one turn.
@@ -118,8 +122,13 @@ impl Consumer {
         if let Some(state) = state {
             store.force_update(state, Timestamp::ZERO)?;
         }
-        self.committed =
-            Some(Box::new(CommittedState { store, asleep, clock_offset: 0, encoded: None }));
+        self.committed = Some(Box::new(CommittedState {
+            store,
+            asleep,
+            clock_offset: 0,
+            encoded: None,
+            pin: None,
+        }));
 
         if asleep {
             return Ok(());
@@ -252,6 +261,7 @@ impl Consumer {
         match &mut self.committed {
             Some(committed) => {
                 committed.encoded = None;
+                committed.pin = None;
                 committed.store.force_update(state, Timestamp::ZERO)
             }
             None => Ok(()),
@@ -331,13 +341,14 @@ impl Consumer {
         if retention == RetentionPolicy::Limits { Vec::new() } else { gone }
     }
 
-    /// Lets a follower keep the times of the last delivery and acknowledgement, which the state
-    /// does not have.
+    /// Lets a follower keep the pin and the times of the last delivery and acknowledgement, which
+    /// the state does not have.
     pub fn record_activity(&mut self, op: &ConsumerOp, now: Timestamp) {
         match op {
             _ if !self.is_asleep() => {}
             ConsumerOp::Delivered { .. } => self.last_delivery = Some(now),
             ConsumerOp::Acked { .. } | ConsumerOp::Dropped(_) => self.last_ack = Some(now),
+            ConsumerOp::Pinned(id) => self.set_inheritable_pin(&String::from_utf8_lossy(id)),
             ConsumerOp::Reset(..) => {
                 self.last_delivery = None;
                 self.last_ack = None;
@@ -346,11 +357,12 @@ impl Consumer {
         }
     }
 
-    /// Takes over the times of the last delivery and acknowledgement from the consumer that this
-    /// one replaces when the leadership changes.
+    /// Takes over the pin and the times of the last delivery and acknowledgement from the consumer
+    /// that this one replaces when the leadership changes.
     pub fn inherit_activity(&mut self, before: &Consumer) {
         self.last_delivery = before.last_delivery;
         self.last_ack = before.last_ack;
+        self.set_inheritable_pin(before.inheritable_pin().unwrap_or(before.pinned_id()));
     }
 
     /// Whether the committed state still needs a message; `None` if not replicated.

@@ -85,8 +85,6 @@ pub(super) struct WaitingQueue {
     max: u32,
     /// Whether they are ordered by rank.
     ranked: bool,
-    /// A request may bring a former leader's pin: this leader has not decided anything else.
-    pub(super) inherits_pin: bool,
     /// Requests that end when there is nothing to deliver.
     no_wait: u32,
     /// The sum of [`WaitingRequest::size`].

@@ -96,6 +96,8 @@ pub(crate) struct ConsumerReplica {
     /// The last entry that the log had when it was opened. A replay is no use.
     replays_until: Index,
     is_push: bool,
+    /// The term of the last operations that were applied.
+    applied_term: Option<Term>,
     /// Operations applied since the last snapshot.
     operations: usize,
     /// The last entry in the snapshot that a job encodes.
@@ -367,6 +369,15 @@ impl ConsumerReplica {
         if !ops.is_empty() && record.entry.position().index > self.replays_until {
             self.used_at = Some(cx.time);
         }
+        // A pin holds only for the next leader: a Go server replaces it without a word.
+        let term = record.entry.position().term;
+        if !ops.is_empty()
+            && self.applied_term.replace(term) != Some(term)
+            && let Some(entry) = cx.engine.consumer_mut(id)
+        {
+            entry.forget_pin();
+        }
+
         let is_urgent =
             |entry: &Entry| entry.kind == EntryKind::Normal && consumer::is_urgent_ack(&entry.data);
         cx.with_stream(id, |it, cx| {

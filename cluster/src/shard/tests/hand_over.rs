@@ -264,6 +264,34 @@ fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
     assert_eq!(text(&cluster.take(again).pop().expect("a message").payload), "1");
 }
 
+/// The next leader took any well-formed id for the pin.
+#[test]
+fn only_a_pin_that_was_not_revoked_survives_a_crash_of_the_leader() {
+    for (event, timeout) in [("nothing", 600), ("unpin", 600), ("timeout", 2)] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({
+            "priority_policy": "pinned_client", "priority_groups": ["g"],
+            "priority_timeout": timeout * SECOND, "ack_wait": 600 * SECOND,
+        }));
+        cluster.hand_over("S.c", 1);
+        let pinned = cluster.pull_at(0, "c", "pinned", json!({ "batch": 1, "group": "g" }));
+        cluster.fill(0..2);
+        let first = cluster.take(pinned).pop().expect("a message");
+        let id = jetstream::headers::value(&first.header, "Nats-Pin-Id").map(text);
+        cluster.seconds(3);
+        if event == "unpin" {
+            cluster.api(0, "CONSUMER.UNPIN.S.c", r#"{"group":"g"}"#);
+        }
+
+        cluster.kill(1, false);
+        cluster.seconds(15);
+        let again = cluster.pull_at(0, "c", "again", json!({ "batch": 1, "group": "g", "id": id }));
+        cluster.seconds(3);
+        let header = text(&cluster.take(again).pop().expect("a reply").header);
+        assert_eq!(header.starts_with("NATS/1.0 423"), event != "nothing", "{event}: {header}");
+    }
+}
+
 /// It chose its start anew when its stream's replica had caught up.
 #[test]
 fn a_consumer_in_memory_gets_what_was_published_while_its_server_restarted() {

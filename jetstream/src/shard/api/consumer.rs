@@ -197,7 +197,8 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
 
     pub(super) fn unpin(self, body: &UnpinRequest) -> Served {
         let ConsumerApi { entry, request, cx } = self;
-        let unpinned = entry.with_consumer(named(entry, request)?, cx, |it, turn| {
+        let id = named(entry, request)?;
+        let unpinned = entry.with_consumer(id, cx, |it, turn| {
             let is_known = it.consumer.config().priority_groups.contains(&body.group);
             if !is_known {
                 return None;
@@ -206,7 +207,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             Some(())
         });
         unpinned.flatten().ok_or(ErrorKind::ConsumerInvalidPriorityGroup)?;
-        Ok(Some(request.response(EmptyBody {})))
+        Ok(Some(request.response(EmptyBody {}).once_durable(Some(SyncTarget::Proposals(id)))))
     }
 
     pub(super) fn list(self, page: &PageRequest) -> Served {

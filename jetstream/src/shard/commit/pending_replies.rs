@@ -44,6 +44,8 @@ pub(crate) enum SyncTarget {
     Consumer(ConsumerId),
     /// A consumer that was created; it starts delivering after the reply is sent.
     Creation(ConsumerId),
+    /// What a replicated consumer has proposed so far.
+    Proposals(ConsumerId),
     /// The removal of a stream or a consumer.
     Removal(RemovalId),
 }
@@ -322,6 +324,13 @@ impl StreamEntry {
                     entry.consumer.hurry();
                     cx.commits.hurry(id);
                     return entry.responses.push(response);
+                }
+            }
+            SyncTarget::Proposals(id) => {
+                if let Some(unsent) = self.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {
+                    // A commit needs input, which the limit of held replies would stop.
+                    response._charge = None;
+                    return unsent.reply_when_committed(response, cx.out);
                 }
             }
             SyncTarget::Removal(_) => return cx.replies.hold(Some(awaited), response, cx.out),

@@ -208,6 +208,13 @@ impl ConsumerEntry {
         self.unsent.as_mut().is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
     }
 
+    /// Has a follower forget which client a former leader has pinned.
+    pub fn forget_pin(&mut self) {
+        if self.consumer.is_asleep() {
+            self.consumer.set_inheritable_pin("");
+        }
+    }
+
     /// Whether the consumer's start has been committed.
     pub fn has_start(&self) -> bool {
         self.consumer.committed_state().is_some()
