@@ -687,6 +687,9 @@ impl ClusterState {
                     let consumer = control::asset(&stream.account, &stream.name, Some(&name));
                     self.held_requests.hold(consumer, *request, cx);
                 }
+                ShardEvent::PullsChanged(id, is_copied) => {
+                    self.held_requests.copies.changed(id, is_copied, cx.time);
+                }
                 ShardEvent::Reached(id, is_synced) => {
                     if let Some(replica) = replicas.stream_mut(id) {
                         replica.end_snapshot(is_synced, cx);
@@ -746,6 +749,7 @@ impl ClusterState {
             (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
             self.held_requests.deadline(),
             self.held_requests.parked.deadline(),
+            self.held_requests.copies.deadline(),
             self.watchers.deadline(),
         ];
         let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);
@@ -765,7 +769,7 @@ impl ClusterState {
         } else if subject.starts_with(groups::partners::PREFIX) {
             cx.groups.heartbeat_received(&message.payload, cx.time);
         } else if subject.starts_with(assets::parked_pulls::PREFIX) {
-            self.held_requests.parked.received(&message.payload, cx);
+            self.held_requests.received_from_peer(&message.payload, cx);
         } else if subject == FULL_SUBJECT {
             self.assets.replicas_mut().record_full_server(&message.payload, cx);
         } else if !self.assets.replicas_mut().on_message(subject, message, cx) {

@@ -14,6 +14,7 @@ use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::shard::control::asset;
+use crate::shard::replica::pull_copies::PullCopies;
 use crate::shard::replica::pull_requests::WAKE_SUBJECT;
 use crate::shard::{ClusterContext, Settings};
 use jetstream::consumer::subjects::{
@@ -46,6 +47,7 @@ pub(crate) struct HeldRequests {
     bytes_by_account: BTreeMap<String, usize>,
     due: Time,
     pub parked: ParkedPulls,
+    pub copies: PullCopies,
 }
 
 /// Has a shard get the requests that find no leader, for as long as their consumer is assigned.
@@ -130,6 +132,15 @@ impl HeldRequests {
         self.hold(consumer, Unserved::of(message), cx);
     }
 
+    /// Takes the pull requests that another server has copied or left to this one.
+    pub(crate) fn received_from_peer(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) {
+        if payload.starts_with(b"{") {
+            self.copies.received(payload, &mut self.parked, cx);
+        } else {
+            self.parked.received(payload, cx);
+        }
+    }
+
     /// Holds a request until its consumer has a leader, or ends it if there is no room.
     pub(crate) fn hold(&mut self, consumer: Asset, request: Unserved, cx: &mut ClusterContext<'_>) {
         let account = &consumer.account;
@@ -152,6 +163,7 @@ impl HeldRequests {
 
     /// Forwards the requests whose consumers have leaders, and ends those that wait in vain.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        self.copies.tick(&mut self.parked, cx);
         self.parked.tick(cx);
         if self.deadline().is_none_or(|due| cx.time < due) {
             return;
@@ -167,6 +179,7 @@ impl HeldRequests {
         for _ in 0..self.turns.len() {
             self.check_next(Time::MAX, cx);
         }
+        self.copies.stop(cx);
         self.parked.stop(cx);
     }
 

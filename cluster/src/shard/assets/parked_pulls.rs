@@ -65,7 +65,7 @@ impl ParkedPulls {
     }
 
     /// Parks a request. If there is no room, its client has to miss its heartbeats.
-    pub(super) fn park(&mut self, consumer: Asset, reply: &[u8], wanted: Wanted, now: Time) {
+    pub(crate) fn park(&mut self, consumer: Asset, reply: &[u8], wanted: Wanted, now: Time) {
         let reply = Bytes::copy_from_slice(reply);
         let parked = Parked { consumer, reply, wanted, until: now + MAX_WAIT };
         let account = &parked.consumer.account;
@@ -173,7 +173,7 @@ impl Parked {
 }
 
 /// A server that can take over the parked requests, if possible in this cluster.
-fn successor(cx: &ClusterContext<'_>) -> Option<PeerId> {
+pub(crate) fn successor(cx: &ClusterContext<'_>) -> Option<PeerId> {
     let others = cx.nodes.iter().filter(|(peer, node)| *peer != cx.own && node.online);
     let able = others.filter(|(peer, _)| keeps_pulls(*peer, cx));
     able.max_by_key(|(_, node)| node.cluster == cx.settings.cluster).map(|(peer, _)| peer)
@@ -232,9 +232,34 @@ mod tests {
         cluster.seconds(8);
         assert_eq!(statuses(&mut cluster, inbox), ["409 Server Shutdown"]);
 
+        cluster.profiles[host].id_suffix = "b";
         cluster.start(host);
         cluster.seconds(12);
         assert_eq!(statuses(&mut cluster, inbox), ENDED);
+    }
+
+    /// Nobody else knew of it, so its client waited for missed heartbeats.
+    #[test]
+    fn a_pull_is_ended_when_the_only_server_of_its_consumer_is_back_from_a_crash() {
+        for (delivered, down_for) in [(0, 0), (2, 8), (5, 8)] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({ "num_replicas": 1 }));
+            let host = cluster.leader("S.c");
+            let inbox = pull(&mut cluster, (host + 1) % 3);
+            cluster.fill(0..delivered);
+            cluster.seconds(2);
+            assert_eq!(cluster.take(inbox).len(), delivered);
+
+            cluster.kill(host, false);
+            cluster.seconds(down_for);
+            cluster.profiles[host].id_suffix = "b";
+            cluster.start(host);
+            cluster.seconds(15);
+            let ended = cluster.take(inbox);
+            assert_eq!(ended.len(), if delivered < 5 { ENDED.len() } else { 0 }, "{delivered}");
+            let left = format!("Nats-Pending-Messages: {}", 5 - delivered);
+            assert!(ended.first().is_none_or(|it| text(&it.header).contains(&left)));
+        }
     }
 
     #[test]

@@ -475,7 +475,7 @@ impl TestCluster {
         let Some(system_account) = settings.clustered.as_deref() else { return };
         let settings = Settings {
             server_name: settings.server_name.clone(),
-            server_id: format!("ID{server}"),
+            server_id: format!("ID{server}{}", profile.id_suffix),
             version: "2.15.0".to_owned(),
             tags: profile.all_tags(server),
             cluster: profile.cluster,
@@ -773,14 +773,15 @@ impl TestCluster {
         for server in (0..self.members.len()).filter(|at| !self.members[*at].is_empty()) {
             let profile = &self.profiles[server];
             let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
+            let id = format!("ID{server}{}", profile.id_suffix);
             let statistics = json!({
-                "server": { "name": name(server), "id": format!("ID{server}"), "cluster": profile.cluster,
+                "server": { "name": name(server), "id": id, "cluster": profile.cluster,
                             "ver": version, "flags": profile.flags, "tags": profile.all_tags(server) },
                 "statsz": { "raft_extensions": !profile.is_like_go, "jetstream": {
                     "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
                     "stats": { "memory": 0, "storage": 0 } } },
             });
-            let subject = format!("$SYS.SERVER.ID{server}.STATSZ");
+            let subject = format!("$SYS.SERVER.{id}.STATSZ");
             let mut port = Port { router: &mut self.router, server, shard: META_SHARD };
             port.send_system(&subject, statistics.to_string().as_bytes());
         }

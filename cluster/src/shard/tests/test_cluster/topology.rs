@@ -14,6 +14,8 @@ use serde_json::{Value, json};
 /// The configuration of one server.
 #[derive(Clone)]
 pub(crate) struct Profile {
+    /// Change it before a start, for the server to get a new id as a real one does.
+    pub id_suffix: &'static str,
     pub cluster: String,
     /// Every server also has its own name and that of its cluster as tags.
     pub tags: Vec<String>,
@@ -39,6 +41,7 @@ pub(crate) struct Profile {
 impl Default for Profile {
     fn default() -> Profile {
         Profile {
+            id_suffix: "",
             cluster: "C".to_owned(),
             tags: Vec::new(),
             shards: 1,
