@@ -9,8 +9,8 @@ use nats_server::connections::mqtt::deliveries::{Deliveries, DeliveryId, Offer, 
 use nats_server::connections::mqtt::names::IdHash;
 use nats_server::connections::mqtt::record::{ConsumerSettings, StoredOptions};
 use nats_server::connections::mqtt::sessions::{
-    Command, Connect, Effect, Leave, Outcome, RequestedFilter, Sessions, Settings, Subscribe,
-    Takeover, Work,
+    Command, Connect, Effect, Hosting, Leave, Outcome, RequestedFilter, Sessions, Settings,
+    Subscribe, Takeover, Work,
 };
 use parser::mqtt::PacketId;
 use std::collections::{HashSet, VecDeque};
@@ -24,7 +24,7 @@ const ANSWERS: [&str; 12] = [
     "null",
     r#"{"stream":"$MQTT_sess","seq":7}"#,
     r#"{"config":{"name":"x"},"state":{"subjects":{"$MQTT.rmsgs.a":1,"$MQTT.sess.x":2}},"total":2}"#,
-    r#"{"config":{"name":"x"},"state":{},"total":90}"#,
+    r#"{"config":{"name":"x"},"state":{"last_seq":5},"consumers":["share_a"],"total":90}"#,
     r#"{"name":"c","config":{"durable_name":"c","deliver_subject":"$MQTT.sub.c"}}"#,
     r#"{"success":true}"#,
     r#"{"error":{"code":404,"err_code":10059,"description":"stream not found"}}"#,
@@ -45,10 +45,11 @@ fn settings(u: &mut Unstructured<'_>) -> Result<Settings> {
         consumers: ConsumerSettings {
             ack_wait: 1,
             max_ack_pending: 10,
-            memory: false,
+            memory: u.arbitrary()?,
             inactive_threshold: 0,
         },
         timeout_ms: 5_000,
+        hosting: *u.choose(&[Hosting::Alone, Hosting::Cluster, Hosting::Elsewhere])?,
     })
 }
 
@@ -184,7 +185,8 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
                 sessions.takeover(session(step), message, now);
             }
             _ => {
-                now += u.int_in_range(0..=20_000)?;
+                // The longer step reaches the periodic sweep.
+                now += if u.ratio(1, 8)? { 900_000 } else { u.int_in_range(0..=20_000)? };
                 sessions.tick(now);
             }
         }

@@ -3,7 +3,7 @@
 //! Requests go through the account like those of any client, so that JetStream may be on another
 //! server.
 
-use super::names::{IdHash, SESSIONS};
+use super::names::{IdHash, SESSIONS, SESSIONS_PREFIX};
 use data_encoding::BASE64;
 use jetstream::config::{ConsumerConfig, StreamConfig};
 use parser::compat::json_write;
@@ -181,7 +181,7 @@ pub(crate) fn load_session(session: IdHash, domain: &str) -> Request {
 }
 
 fn session_subject(session: IdHash, domain: &str) -> String {
-    format!("$MQTT.sess.{domain}{session}")
+    format!("{SESSIONS_PREFIX}{domain}{session}")
 }
 
 /// An error returned by the JetStream API.
@@ -250,6 +250,8 @@ fn decode(text: Option<&str>) -> Vec<u8> {
 pub(crate) struct StreamState {
     /// The matching subjects, each with its message count.
     pub subjects: Option<BTreeMap<String, u64>>,
+    /// The last sequence.
+    pub last_seq: u64,
 }
 
 /// The other replicas of a stream.
@@ -272,6 +274,8 @@ pub(crate) struct ApiResponse {
     pub message: Option<StoredMessage>,
     /// The configuration of a stream or consumer.
     pub config: Option<serde_json::Value>,
+    /// Whether somebody listens to a consumer.
+    pub push_bound: bool,
     /// The state of a stream.
     pub state: Option<StreamState>,
     cluster: Option<Cluster>,

@@ -23,6 +23,8 @@ pub const RETAINED: &str = "$MQTT_rmsgs";
 
 /// The prefix of all internal MQTT subjects.
 pub const PREFIX: &str = "$MQTT.";
+/// The prefix of subjects in [`SESSIONS`].
+pub const SESSIONS_PREFIX: &str = "$MQTT.sess.";
 /// The prefix of subjects in [`RETAINED`].
 pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
 /// The prefix of consumers' deliver subjects.

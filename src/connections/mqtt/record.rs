@@ -40,6 +40,10 @@ pub struct Record {
     /// Whether the session ends with its connection.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub clean: bool,
+    /// Other servers may take the connection for lost when the origin has long been out of reach,
+    /// because the origin then closes it. A Go server would not, and drops this field.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub watched: bool,
     /// Subscriptions: filter (as a subject) and QoS.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub subs: BTreeMap<String, u8>,

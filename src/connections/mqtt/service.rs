@@ -1,5 +1,5 @@
 //! The state that all MQTT connections share: the port, and the `mqtt` thread, which runs one
-//! [`Sessions`] engine for each account with MQTT clients.
+//! [`Sessions`] engine for each account with MQTT clients or stored sessions.
 //!
 //! A connection queues a [`Command`] without blocking, and is not read until a
 //! [`ReactorMessage::Mqtt`] brings the outcome. That bounds the queue to one command per
@@ -9,7 +9,7 @@ use super::api::delete_message;
 use super::connection::Event;
 use super::deliveries::AccountQueues;
 use super::message::MessageProperties;
-use super::names::{IdHash, RETAINED, RETAINED_PREFIX, request_info};
+use super::names::{IdHash, RETAINED, RETAINED_PREFIX, SESSIONS_PREFIX, request_info};
 use super::receiver::Receiver;
 use super::record::ConsumerSettings;
 use super::releases::Releases;
@@ -17,7 +17,7 @@ use super::retained::NewRetained;
 use super::retained_writes::RetainedWrites;
 use super::session::Publishers;
 use super::sessions::{
-    Command, Effect, Level, Prepared, PublishCheck, Sessions, Settings, Takeover,
+    Command, Effect, Hosting, Level, Prepared, PublishCheck, Sessions, Settings, Takeover,
 };
 use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
@@ -32,6 +32,7 @@ use crate::core::internal::{
 };
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
+use ::sublist::Matches;
 use parking_lot::{Mutex, RwLock};
 use parser::mqtt::QoS;
 use parser::mqtt::topic::from_subject;
@@ -44,6 +45,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const ACK_WAIT: Duration = Duration::from_secs(30);
 const MAX_ACK_PENDING: u16 = 1024;
 const API_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// When the accounts are first searched for stored sessions, and the longest interval after that.
+const FIRST_SEARCH_MS: u64 = 10_000;
+const MAX_SEARCH_INTERVAL_MS: u64 = 15 * 60 * 1000;
+/// The first search if a restart ends the consumers: a leafnode may publish before any client comes.
+const URGENT_SEARCH_MS: u64 = 100;
 
 /// The low bit of a service subscription's tag; the other bits hold the account id.
 const ANSWERS: u64 = 0;
@@ -237,6 +244,12 @@ fn session_domain(o: &Options, account: &str) -> String {
     domain(o, account).or(own).unwrap_or_default()
 }
 
+/// See [`Settings::session_domain`].
+fn domain_token(o: &Options, account: &str) -> String {
+    let domain = session_domain(o, account);
+    if domain.is_empty() { domain } else { domain + "." }
+}
+
 /// The replicas of the streams that hold sessions: as configured, else one for each server of the
 /// cluster, three at most. One route may name many servers, so those that are connected count too.
 fn stream_replicas(o: &Options, server: &ServerCore) -> usize {
@@ -257,6 +270,25 @@ fn domain_is_elsewhere(o: &Options) -> bool {
     !o.mqtt.js_domain.is_empty() && o.mqtt.js_domain != o.jetstream.domain
 }
 
+fn hosting(o: &Options, account: &str) -> Hosting {
+    let is_redirected = domain_is_elsewhere(o) || o.default_js_domain.contains_key(account);
+    if !o.jetstream.enabled || is_redirected || o.may_extend_domain() {
+        Hosting::Elsewhere
+    } else if o.is_clustered() {
+        Hosting::Cluster
+    } else {
+        Hosting::Alone
+    }
+}
+
+/// Whether any server has a subscription that begins with `prefix` and matches `rest` after it. A
+/// client's wider wildcard does not count.
+fn is_served(account: &Account, prefix: &str, rest: &str) -> bool {
+    let mut matches = Matches::new();
+    account.sublist().match_into(format!("{prefix}{rest}").as_bytes(), &mut matches);
+    matches.plain().iter().any(|found| found.subject().starts_with(prefix.as_bytes()))
+}
+
 /// An account with its sessions.
 struct AccountEntry {
     account: Arc<Account>,
@@ -267,6 +299,15 @@ struct AccountEntry {
     info: Vec<u8>,
     /// Subscriptions that live as long as the thread.
     _interests: Vec<Interest>,
+    has_had_client: bool,
+}
+
+impl AccountEntry {
+    fn update_replicas(&mut self, server: &ServerCore) {
+        let options = server.options();
+        let is_configured = options.mqtt.stream_replicas > 0;
+        self.sessions.set_replicas(stream_replicas(&options, server), is_configured);
+    }
 }
 
 /// The state of the `mqtt` thread.
@@ -278,6 +319,8 @@ struct Driver {
     /// The start time in milliseconds since the epoch. The engines' clock advances monotonically
     /// from it.
     from: u64,
+    /// When [`Driver::search_accounts`] is due.
+    search_at: u64,
     /// Set during a shutdown, which waits until all sessions are idle.
     stopping: Option<mpsc::SyncSender<()>>,
 }
@@ -286,12 +329,16 @@ impl Driver {
     fn new(service: Arc<MqttService>, context: Context) -> Driver {
         let from = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let from = u64::try_from(from.as_millis()).unwrap_or(0);
+        let options = context.server().options();
+        let is_urgent = options.mqtt.consumer_memory_storage && !options.is_clustered();
+        let first_search = if is_urgent { URGENT_SEARCH_MS } else { FIRST_SEARCH_MS };
         Driver {
             service,
             context,
             accounts: HashMap::new(),
             started: Instant::now(),
             from,
+            search_at: from + first_search,
             stopping: None,
         }
     }
@@ -304,6 +351,7 @@ impl Driver {
         loop {
             let due = self.accounts.values().filter_map(|entry| entry.sessions.next_deadline());
             let deadline = due
+                .chain([self.search_at])
                 .min()
                 .map(|at| self.started + Duration::from_millis(at.saturating_sub(self.from)));
             if self.context.wait(deadline) == Wake::Closed {
@@ -321,7 +369,12 @@ impl Driver {
             for task in self.service.mail.take() {
                 match task {
                     Task::Command(account, command) => {
+                        let server = self.context.server().clone();
                         if let Some(entry) = self.entry(&account) {
+                            // The cluster may have grown since a search has opened the account.
+                            if !std::mem::replace(&mut entry.has_had_client, true) {
+                                entry.update_replicas(&server);
+                            }
                             entry.sessions.command(command, now);
                             self.carry_out(account.id);
                         }
@@ -336,14 +389,14 @@ impl Driver {
                         let server = self.context.server();
                         for entry in self.accounts.values_mut() {
                             entry.sessions.set_consumers(consumers);
-                            let options = server.options();
-                            let is_configured = options.mqtt.stream_replicas > 0;
-                            entry
-                                .sessions
-                                .set_replicas(stream_replicas(&options, server), is_configured);
+                            entry.update_replicas(server);
                         }
                     }
                 }
+            }
+
+            if self.search_at <= now {
+                self.search_accounts(now);
             }
 
             let is_due =
@@ -363,6 +416,24 @@ impl Driver {
                 self.context.publisher.hand_over();
                 // The shutdown may have gone on already.
                 let _ = idle.try_send(());
+            }
+        }
+    }
+
+    /// Has the accounts with a stream of sessions swept: their clients may never come back to this
+    /// server. The intervals double, because streams appear only when they have a leader.
+    fn search_accounts(&mut self, now: u64) {
+        self.search_at = now + (now - self.from).min(MAX_SEARCH_INTERVAL_MS);
+        let server = self.context.server().clone();
+        let options = server.options();
+        for account in server.accounts() {
+            let prefix = format!("{SESSIONS_PREFIX}{}", domain_token(&options, &account.name));
+            if hosting(&options, &account.name) != Hosting::Elsewhere
+                && is_served(&account, &prefix, "any")
+                && let Some(entry) = self.entry(&account)
+            {
+                entry.sessions.wake(now);
+                self.carry_out(account.id);
             }
         }
     }
@@ -389,7 +460,7 @@ impl Driver {
         accounts.into_iter().for_each(|id| self.carry_out(id));
     }
 
-    /// Returns the sessions of an account, creating them for its first client.
+    /// Returns the sessions of an account, creating them at the first call.
     fn entry(&mut self, account: &Arc<Account>) -> Option<&mut AccountEntry> {
         if !self.accounts.contains_key(&account.id) {
             let mut entry = self.open(account)?;
@@ -424,20 +495,17 @@ impl Driver {
         account.subscribe(&Arc::new(subscription)).ok()?;
 
         let domain = domain(&options, &account.name);
-        let mut session_domain = session_domain(&options, &account.name);
-        if !session_domain.is_empty() {
-            session_domain.push('.');
-        }
         let replicas = options.mqtt.stream_replicas;
         let settings = Settings {
             account: account.name.clone(),
             server: service.server_hash.clone(),
             domain,
-            session_domain,
+            session_domain: domain_token(&options, &account.name),
             replicas: stream_replicas(&options, &server),
             replicas_configured: replicas > 0,
             consumers: *service.consumers.lock(),
             timeout_ms: service.api_timeout_ms,
+            hosting: hosting(&options, &account.name),
         };
         Some(AccountEntry {
             account: account.clone(),
@@ -446,6 +514,7 @@ impl Driver {
             names: service.names(&options, account),
             info: request_info(&account.name),
             _interests: interests,
+            has_had_client: false,
         })
     }
 
@@ -564,6 +633,10 @@ impl Driver {
                     if !is_sent && message != Takeover::Done {
                         entry.sessions.takeover(hash, Takeover::Done, now);
                     }
+                }
+                Effect::Probe(other) => {
+                    let replies = format!("$MQTT.JSA.{other}.");
+                    entry.sessions.probed(other, is_served(&entry.account, &replies, "ML.0"));
                 }
                 Effect::Log(Level::Notice, text) => log_notice!(server.log, "{text}"),
                 Effect::Log(Level::Warn, text) => log_warn!(server.log, "{text}"),

@@ -35,6 +35,27 @@ fn what_was_published_meanwhile_waits_for_the_client() {
 }
 
 #[test]
+fn a_session_with_consumers_in_memory_misses_nothing_around_a_restart() {
+    let store = tempfile::tempdir().unwrap();
+    let place = format!("store_dir: {:?}", store.path());
+    let config = config("consumer_memory_storage: true", "").replace("store_dir: store", &place);
+    let mut server = Server::start(&config);
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.subscribe(&[("t", 1)]);
+    device.leave();
+    Device::connect(&server, &Hello::clean("publisher")).publish("t", 1, false, "before");
+    server.signal("TERM");
+    server.wait_for_exit();
+
+    let server = Server::start(&config);
+    Device::connect(&server, &Hello::clean("publisher")).publish("t", 1, false, "after");
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    for expected in ["before", "after"] {
+        assert_eq!(device.receive().payload, expected);
+    }
+}
+
+#[test]
 fn sessions_survive_restarts_and_kills() {
     let store = tempfile::tempdir().unwrap();
     let place = format!("store_dir: {:?}", store.path());

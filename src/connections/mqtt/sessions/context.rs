@@ -39,9 +39,7 @@ pub(super) enum Purpose {
     List(usize),
     /// Loading a retained message for a filter.
     Retained(usize),
-    /// Listing subjects for a sweep, from that offset.
-    SweptList(u64),
-    /// Loading a message for a sweep.
+    /// A request of a sweep.
     Swept,
 }
 

@@ -8,14 +8,16 @@ use super::budget::ConsumerBudget;
 use super::context::{Purpose, SessionContext};
 use super::retained::RetainedMessages;
 use super::{
-    ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, FlowStep, Granted, IdHash,
-    Job, Outcome, RequestedFilter, Restored, Session, Subscribe, Takeover, Task,
+    ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, FlowStep, Granted, Hosting,
+    IdHash, Job, Outcome, RequestedFilter, Restored, Session, Subscribe, Takeover, Task,
 };
 use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{
     MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED, level_above, staging_prefix,
 };
 use crate::connections::mqtt::record::{ConsumerSettings, Mqtt5, Record, subscription_key};
+use jetstream::config::DeliverPolicy;
+use jetstream::util::time::DateTime;
 
 /// The filters that a session's record may hold. Every change loads and stores the whole record, on
 /// the one thread that serves the sessions of all accounts.
@@ -180,11 +182,7 @@ impl Flow {
         context: &mut SessionContext,
     ) {
         match purpose {
-            Purpose::Nothing
-            | Purpose::Stream(..)
-            | Purpose::Migration
-            | Purpose::Swept
-            | Purpose::SweptList(_) => return,
+            Purpose::Nothing | Purpose::Stream(..) | Purpose::Migration | Purpose::Swept => return,
             Purpose::Load => match response {
                 Ok(response) => self.loaded(response),
                 Err(failure) if failure.is(code::NO_MESSAGE) => {}
@@ -309,6 +307,9 @@ impl Flow {
                 Task::Yield { server, resumes } => {
                     self.yield_to(server.clone(), *resumes, session, context)
                 }
+                Task::Adopt { sequence } => self.adopt(*sequence, context),
+                Task::Restore { since } => self.restore(*since, context),
+                Task::Confirm => self.confirm(session, context),
                 Task::Left(_) => FlowStep::Done,
             }
         };
@@ -339,7 +340,9 @@ impl Flow {
                 self.granted = vec![Granted::default(); subscribe.filters.len()];
                 self.stage = JobPhase::Saved;
             }
-            Task::End { .. } | Task::Expire | Task::Rest { .. } if session.connection.is_some() => {
+            Task::End { .. } | Task::Expire | Task::Rest { .. } | Task::Adopt { .. }
+                if session.connection.is_some() =>
+            {
                 return Some(FlowStep::Done);
             }
             Task::End { has_consumers: false, has_staged: false } if session.sequence > 0 => {
@@ -407,18 +410,15 @@ impl Flow {
             }
             JobPhase::Prepared => {
                 // The session's other subscriptions work, so the client is admitted.
-                let needed = std::mem::take(&mut self.needed);
-                if let Some(failure) = needed.into_iter().find_map(|needed| needed.refused) {
-                    let id = &connect.client_id;
-                    let text = format!("Unable to restore a consumer of session {id:?}: {failure}");
-                    context.effect(Effect::Log(super::Level::Warn, text));
-                }
+                self.warn_of_lost(&connect.client_id, context);
                 self.save(context);
                 FlowStep::Continue
             }
             _ => {
                 session.connection = Some(connection);
                 session.sequence = self.sequence;
+                session.has_expiry = connect.expiry.is_some();
+                session.is_watched = self.record.as_ref().is_some_and(|record| record.watched);
                 session.settle_will(self.present, context);
                 let restored = self.restored(context.settings.consumers);
                 context.notify(connection, Outcome::Connected { present: self.present, restored });
@@ -437,11 +437,13 @@ impl Flow {
                 let releases = record.pubrel.iter().map(|it| (it, RELEASES));
                 for (consumer, stream) in messages.chain(releases) {
                     let is_shared = !consumer.deliver_group.is_empty();
-                    if consumer.inactive_threshold > 0 || is_shared {
+                    let expires = consumer.inactive_threshold > 0;
+                    if is_shared || (expires && !consumer.mem_storage) {
                         // The consumer may have expired while the client was offline.
                         self.need(context, None, String::new(), consumer.clone(), stream);
-                    } else if consumer.mem_storage && context.settings.replicas <= 1 {
+                    } else if consumer.mem_storage && (expires || context.settings.replicas <= 1) {
                         // The server may have restarted. A cluster restores its consumers itself.
+                        // One that `restore` has created cannot be updated to this deliver policy.
                         self.verify(context, None, String::new(), consumer.clone(), stream);
                     }
                 }
@@ -457,10 +459,21 @@ impl Flow {
         record.origin.clone_from(&context.settings.server);
         record.id = connect.client_id.to_string();
         record.clean = connect.ends;
+        record.watched = context.settings.hosting == Hosting::Cluster
+            && (connect.ends || connect.expiry.is_some());
         record.mqtt5.expiry = connect.expiry;
         record.mqtt5.expires_at = None;
         record.mqtt5.has_will = connect.has_will;
         self.record = Some(record);
+    }
+
+    /// Logs that a lost consumer could not be created again.
+    fn warn_of_lost(&mut self, id: &str, context: &mut SessionContext) {
+        let needed = std::mem::take(&mut self.needed);
+        if let Some(failure) = needed.into_iter().find_map(|needed| needed.refused) {
+            let text = format!("Unable to restore a consumer of session {id:?}: {failure}");
+            context.effect(Effect::Log(super::Level::Warn, text));
+        }
     }
 
     /// Removes everything of a session but its record.
@@ -839,6 +852,67 @@ impl Flow {
         FlowStep::Done
     }
 
+    // ---- sweeps ----
+
+    /// Serves [`Task::Restore`].
+    fn restore(&mut self, since: Option<DateTime>, context: &mut SessionContext) -> FlowStep {
+        let Some(record) = self.record.take() else { return FlowStep::Done };
+        if self.stage != JobPhase::Loaded {
+            self.warn_of_lost(&record.id, context);
+            return FlowStep::Done;
+        }
+
+        // The streams still have the backlog, but also messages that only other sessions have not
+        // acknowledged. QoS 2 must not repeat those, and a group must agree on its configuration.
+        let mut lost: Vec<(&ConsumerConfig, &'static str, bool)> = Vec::new();
+        for (filter, qos) in &record.subs {
+            let own = parts(filter).into_iter().filter_map(|(sid, _)| record.cons.get(&sid));
+            lost.extend(own.map(|config| (config, MESSAGES, *qos < 2)));
+        }
+        lost.extend(record.pubrel.iter().map(|config| (config, RELEASES, true)));
+        let shared = shared_consumers(&record, context.settings.consumers);
+        lost.extend(shared.iter().map(|config| (config, MESSAGES, false)));
+
+        lost.retain(|(config, ..)| config.mem_storage);
+        for (config, stream, takes_backlog) in lost {
+            let mut config = config.clone();
+            if takes_backlog && since.is_some() {
+                config.deliver_policy = DeliverPolicy::ByStartTime;
+                config.opt_start_time = since;
+            }
+            self.verify(context, None, String::new(), config, stream);
+        }
+        self.record = Some(record);
+        self.stage = JobPhase::Prepared;
+        FlowStep::Continue
+    }
+
+    /// Serves [`Task::Adopt`]: goes on as if the connection had ended on this server.
+    fn adopt(&mut self, sequence: u64, context: &SessionContext) -> FlowStep {
+        let is_same = self.sequence == sequence;
+        let Some(record) = self.record.as_mut().filter(|_| is_same) else { return FlowStep::Done };
+        record.origin.clone_from(&context.settings.server);
+        self.job.work = if record.clean {
+            Task::End { has_consumers: true, has_staged: true }
+        } else {
+            Task::Rest { expiry: record.mqtt5.expiry }
+        };
+        FlowStep::Continue
+    }
+
+    /// Serves [`Task::Confirm`].
+    fn confirm(&self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
+        if let Some(connection) = session.connection.filter(|_| self.failure.is_none()) {
+            if self.record.is_none() {
+                let text = "Closing because the session record is gone".to_owned();
+                context.effect(Effect::Expel(connection, Some(text)));
+            } else if self.has_moved(context) && self.sequence > session.sequence {
+                session.supersede(context);
+            }
+        }
+        FlowStep::Done
+    }
+
     // ---- the end of a session ----
 
     /// Serves a [`Takeover::Request`] of that server.
@@ -900,7 +974,7 @@ impl Flow {
 
     fn rest(
         &mut self,
-        expiry: u32,
+        expiry: Option<u32>,
         session: &mut Session,
         context: &mut SessionContext,
     ) -> FlowStep {
@@ -909,14 +983,15 @@ impl Flow {
             return FlowStep::Done;
         }
 
-        let ms = u64::from(expiry) * 1000;
+        let ms = expiry.map(|seconds| u64::from(seconds) * 1000);
         match (self.stage, &mut self.record) {
             (JobPhase::Loaded, Some(record)) => {
-                let at = context.now.saturating_add(ms).div_ceil(1000);
+                let at = ms.map(|ms| context.now.saturating_add(ms).div_ceil(1000));
+                record.watched = false;
                 let Mqtt5 { expiry: lasts, expires_at, has_will, .. } = &mut record.mqtt5;
                 *has_will = session.will.is_some();
-                *lasts = Some(expiry);
-                *expires_at = Some(i64::try_from(at).unwrap_or(i64::MAX));
+                *lasts = expiry;
+                *expires_at = at.map(|at| i64::try_from(at).unwrap_or(i64::MAX));
                 self.save(context);
                 FlowStep::Continue
             }
@@ -924,7 +999,7 @@ impl Flow {
             _ => {
                 session.sequence = self.sequence;
                 // Add a second, because the record stores whole seconds.
-                FlowStep::ExpiresIn(ms + 1000)
+                ms.map_or(FlowStep::Done, |ms| FlowStep::ExpiresIn(ms + 1000))
             }
         }
     }

@@ -24,6 +24,8 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 mod timers;
+mod unowned;
+mod walk;
 
 pub use context::MAX_REQUESTED;
 pub use sweep::PublishCheck;
@@ -38,9 +40,10 @@ use context::{Purpose, SessionContext};
 use flow::Flow;
 use jetstream::config::ConsumerConfig;
 use jetstream::util::meter::{Charge, Meter};
+use jetstream::util::time::DateTime;
 use std::collections::{HashMap, VecDeque};
 use streams::Streams;
-use sweep::Sweep;
+use sweep::Sweeps;
 use timers::Timers;
 
 /// How long after a takeover a client id counts as flapping, and how long a flapping client waits
@@ -75,6 +78,19 @@ pub struct Settings {
     pub consumers: ConsumerSettings,
     /// The timeout of JetStream requests.
     pub timeout_ms: u64,
+    /// Where the streams are.
+    pub hosting: Hosting,
+}
+
+/// Where the streams of an account's sessions are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hosting {
+    /// On this server, which is in no cluster. Its restart ends the consumers in memory.
+    Alone,
+    /// In the JetStream cluster of which this server is a member.
+    Cluster,
+    /// On other servers, which may be out of reach for long while clients stay connected.
+    Elsewhere,
 }
 
 /// What a connection asks for.
@@ -297,6 +313,8 @@ pub enum Effect {
     /// Send a message about a session to the server with that hash. If nobody receives a request,
     /// pass [`Takeover::Done`] to [`Sessions::takeover`].
     Takeover(String, IdHash, Takeover),
+    /// Tell [`Sessions::probed`] whether replies of JetStream would reach the server with that hash.
+    Probe(IdHash),
     /// Write to the log.
     Log(Level, String),
 }
@@ -310,6 +328,10 @@ struct Session {
     sequence: u64,
     /// A new connection waits for this one to leave.
     evicting: Option<u64>,
+    /// The last CONNECT has stored an expiry interval.
+    has_expiry: bool,
+    /// The last CONNECT has set [`Record::watched`](super::record::Record::watched).
+    is_watched: bool,
     will: Option<Box<PendingWill>>,
     jobs: VecDeque<Job>,
     flow: Option<Box<Flow>>,
@@ -338,10 +360,20 @@ enum Task {
         has_consumers: bool,
         has_staged: bool,
     },
-    /// Start the expiry interval of an offline session.
+    /// Start the expiry interval of an offline session, or record that it has none any more.
     Rest {
-        expiry: u32,
+        expiry: Option<u32>,
     },
+    /// End the session or start its expiry, if the record of a lost connection is still this one.
+    Adopt {
+        sequence: u64,
+    },
+    /// Create the consumers in memory again. `since` is when the record was stored.
+    Restore {
+        since: Option<DateTime>,
+    },
+    /// Close the connection if another server has ended or taken its session.
+    Confirm,
     /// Serve a [`Takeover::Request`].
     Yield {
         server: String,
@@ -382,8 +414,9 @@ pub struct Sessions {
     due: Timers<Due>,
     /// The bytes of all delayed wills.
     wills: Meter,
-    /// The queued sweeps, which run one at a time.
-    sweeps: VecDeque<Sweep>,
+    sweeps: Sweeps,
+    /// The streams are being looked up for [`Sessions::wake`], and must not be created.
+    is_waking: bool,
     /// See [`Sessions::stop`].
     is_stopping: bool,
 }
@@ -400,7 +433,8 @@ impl Sessions {
             jailed: HashMap::default(),
             due: Timers::new(),
             wills: Meter::default(),
-            sweeps: VecDeque::new(),
+            sweeps: Sweeps::default(),
+            is_waking: false,
             is_stopping: false,
         }
     }
@@ -431,7 +465,8 @@ impl Sessions {
     /// since they are only in memory.
     pub fn stop(&mut self, now: u64) {
         self.is_stopping = true;
-        self.sweeps.clear();
+        self.context.now = now;
+        self.end_sweeps();
         for (hash, _) in self.sessions.iter().filter(|(_, session)| session.will.is_some()) {
             self.due.set(Due::Will(*hash), now);
         }
@@ -546,8 +581,8 @@ impl Sessions {
         session.interrupt_retained();
         let work = if leave.ends {
             Task::End { has_consumers: leave.has_consumers, has_staged: leave.has_staged }
-        } else if let Some(expiry) = leave.expiry {
-            Task::Rest { expiry }
+        } else if leave.expiry.is_some() || session.has_expiry {
+            Task::Rest { expiry: leave.expiry }
         } else {
             return;
         };
@@ -627,7 +662,7 @@ impl Sessions {
                 self.streams_replied(purpose, response);
             }
             None if purpose == Purpose::Migration => self.migration_replied(response),
-            None => self.swept(purpose, response),
+            None => self.swept(response),
             Some(hash) => {
                 if response.as_ref().is_err_and(|failure| failure.is(code::STREAM_NOT_FOUND)) {
                     // The stream was deleted: recreate it before the next job.
@@ -641,6 +676,8 @@ impl Sessions {
                 self.advance(hash);
             }
         }
+        // A sweep may also have waited for a job.
+        self.sweep();
     }
 
     /// Another server has stored the record of a session: a client of that id is connected there.
@@ -705,6 +742,11 @@ impl Sessions {
         }
     }
 
+    fn advance_all(&mut self) {
+        let waiting: Vec<IdHash> = self.sessions.keys().copied().collect();
+        waiting.into_iter().for_each(|hash| self.advance(hash));
+    }
+
     /// Resumes the work for a session as far as possible.
     fn advance(&mut self, hash: IdHash) {
         if !self.streams_ready() {
@@ -715,6 +757,11 @@ impl Sessions {
             let mut flow = match session.flow.take() {
                 Some(flow) => flow,
                 None => match session.jobs.pop_front() {
+                    Some(job)
+                        if self.sweeps.holds_clients && matches!(job.work, Task::Connect(_)) =>
+                    {
+                        return session.jobs.push_front(job);
+                    }
                     Some(job) => Box::new(Flow::new(hash, job)),
                     None => {
                         if session.connection.is_none() && session.will.is_none() {

@@ -3,9 +3,11 @@
 
 use super::context::Purpose;
 use super::migration::steps_for_retained;
-use super::{ApiResponse, Effect, Failure, IdHash, Level, Outcome, Sessions, Task};
+use super::{ApiResponse, Effect, Failure, Level, Outcome, Sessions, Task};
 use crate::connections::mqtt::api::{self, code};
-use crate::connections::mqtt::names::{MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED};
+use crate::connections::mqtt::names::{
+    MESSAGES, RELEASES, RETAINED, SESSIONS, SESSIONS_PREFIX, STAGED,
+};
 use jetstream::config::{DiscardPolicy, RetentionPolicy, StorageType, StreamConfig};
 
 /// The setup state of the streams.
@@ -40,7 +42,7 @@ fn config(name: &str, domain: &str, replicas: usize) -> StreamConfig {
     let subject = match name {
         SESSIONS => {
             config.max_msgs_per_subject = 1;
-            format!("$MQTT.sess.{domain}>")
+            format!("{SESSIONS_PREFIX}{domain}>")
         }
         MESSAGES => {
             config.retention = RetentionPolicy::Interest;
@@ -86,12 +88,25 @@ impl Sessions {
                     domain.map_or(String::new(), |domain| format!(" in domain {domain:?}"))
                 );
                 self.context.effect(Effect::Log(Level::Notice, text));
-                self.streams = Streams::Requested(ALL.len(), None);
-                for (at, (name, _)) in ALL.iter().enumerate() {
-                    self.context.ask(None, Purpose::Stream(at, false), api::stream_info(name));
-                }
+                self.look_up_streams();
                 false
             }
+        }
+    }
+
+    /// Begins to sweep the streams without waiting for a client, if they all exist.
+    pub fn wake(&mut self, now: u64) {
+        self.context.now = now;
+        if matches!(self.streams, Streams::Unknown) && !self.is_stopping {
+            self.is_waking = true;
+            self.look_up_streams();
+        }
+    }
+
+    fn look_up_streams(&mut self) {
+        self.streams = Streams::Requested(ALL.len(), None);
+        for (at, (name, _)) in ALL.iter().enumerate() {
+            self.context.ask(None, Purpose::Stream(at, false), api::stream_info(name));
         }
     }
 
@@ -115,7 +130,7 @@ impl Sessions {
                 self.look_for_older(name);
                 None
             }
-            Err(failure) if !creates && failure.is(code::STREAM_NOT_FOUND) => {
+            Err(failure) if !creates && !self.is_waking && failure.is(code::STREAM_NOT_FOUND) => {
                 let settings = &self.context.settings;
                 let config = config(name, &settings.session_domain, settings.replicas);
                 let request = api::create_stream(&config);
@@ -140,8 +155,15 @@ impl Sessions {
             return;
         }
 
+        let was_waking = std::mem::take(&mut self.is_waking);
         match failure.take() {
             None => self.migrate(),
+            Some(_) if was_waking => {
+                // A client that has come meanwhile starts the lookup again.
+                self.streams = Streams::Unknown;
+                self.older.clear();
+                self.advance_all();
+            }
             Some(text) => {
                 // The next client tries again.
                 self.streams = Streams::Unknown;
@@ -165,9 +187,9 @@ impl Sessions {
     /// Marks the streams as ready and runs the waiting jobs.
     pub(super) fn streams_are_ready(&mut self) {
         self.streams = Streams::Ready;
-        let waiting: Vec<IdHash> = self.sessions.keys().copied().collect();
-        waiting.into_iter().for_each(|hash| self.advance(hash));
-        self.sweep_sessions();
+        self.queue_first_sweep();
+        self.advance_all();
+        self.sweep();
     }
 
     /// Warns if an existing stream has a different number of replicas than configured.

@@ -1,137 +1,110 @@
-//! Background sweeps over an account's streams. They remove sessions that should have ended while
-//! the server was down, and retained messages whose publishers have lost the permission to publish
-//! them. Periodic sweeps remove what has expired, whichever server stored it: timers are lost with
-//! their server.
+//! Background sweeps over an account's streams. Connections, timers and half-done jobs are lost
+//! with their server, so sweeps end the sessions, consumers and retained messages that those would
+//! have ended. The first one also creates the consumers that a restart has lost.
+//!
+//! Invariant: sweeps have one request in flight, and at most [`MAX_JOBS`] running jobs. A response
+//! brings one message, one info or one page of names.
 
 use super::context::Purpose;
 use super::flow::shared_consumers;
 use super::retained::expires_at;
-use super::{ApiResponse, Due, Effect, Failure, IdHash, Job, Sessions, Task};
-use crate::connections::mqtt::api;
-use crate::connections::mqtt::names::{MESSAGES, RETAINED, RETAINED_PREFIX, SESSIONS};
-use crate::connections::mqtt::record::{Record, SHARED_CONSUMER_PREFIX};
+use super::unowned::{ConsumerSweep, Owners};
+use super::walk::Walk;
+use super::{ApiResponse, Due, Effect, Failure, Hosting, IdHash, Job, Sessions, Task};
+use crate::connections::mqtt::api::StoredMessage;
+use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS, SESSIONS_PREFIX};
+use crate::connections::mqtt::record::Record;
 use crate::connections::mqtt::retained::Retained;
-use jetstream::config::ConsumerConfig;
-use parser::line::has_no_separator;
-use std::collections::{BTreeSet, VecDeque};
+use jetstream::util::time::DateTime;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The most sweep requests in flight; low, so that clients come first.
-const MAX_OPEN: usize = 16;
+/// The most sessions that a sweep works on at a time; low, so that clients come first.
+pub(super) const MAX_JOBS: usize = 16;
 /// The interval of the periodic sweeps; long, because they read whole streams.
 pub(super) const INTERVAL_MS: u64 = 15 * 60 * 1000;
-/// The inactive threshold of a shared subscription's consumer without members, in nanoseconds. A
-/// sweep misses a member that joins meanwhile, so it deletes nothing, and leaves the next sweeps
-/// an hour to take the threshold back.
-const ABANDONED_THRESHOLD: i64 = 3_600_000_000_000;
+/// A server that is out of reach at so many sweeps in a row has lost its connections.
+const ABSENCES: u8 = 3;
+/// The servers that are watched. Clients can write any origin into a record.
+const MAX_ORIGINS: usize = 1_024;
 
 /// Returns whether a user (first argument) may publish to a subject (second).
 pub type PublishCheck = Box<dyn Fn(&str, &str) -> bool + Send>;
 
-/// What is looked for.
-enum SweepTarget {
-    /// Sessions that have ended.
-    Ended,
-    /// Sessions that have expired.
-    ExpiredSessions,
-    /// Consumers of shared subscriptions; follows [`SweepTarget::ExpiredSessions`].
-    SharedConsumers,
+/// One part of a sweep.
+enum Pass {
+    /// The records of sessions.
+    Records(Walk, Findings),
+    /// The consumers; follows [`Pass::Records`].
+    Consumers(Box<ConsumerSweep>),
+    /// The connected sessions that another server may have ended.
+    Connected(Vec<IdHash>),
     /// Retained messages that have expired.
-    ExpiredRetained,
+    Expired(Walk),
     /// Retained messages that are not allowed.
-    Forbidden(PublishCheck),
+    Forbidden(Walk, PublishCheck),
 }
 
-/// One pass over a stream.
-pub(super) struct Sweep {
-    target: SweepTarget,
-    /// The offset of the next page of subjects; `None` after the last page.
-    offset: Option<u64>,
-    /// The subjects, or names of consumers, that are still to be loaded.
-    subjects: VecDeque<String>,
-    open: usize,
-    /// The consumers of the shared subscriptions in the records that were read.
-    shared: BTreeSet<String>,
-    /// A request has failed, so `shared` may be incomplete.
-    has_failed: bool,
+/// What a pass over the records collects.
+#[derive(Default)]
+struct Findings {
+    /// This is the pass that follows the lookup of the streams.
+    is_first: bool,
+    owners: Owners,
+    /// The next [`Sweeps::absences`].
+    origins: BTreeMap<IdHash, u8>,
 }
 
-impl Sweep {
-    fn new(target: SweepTarget) -> Sweep {
-        Sweep {
-            target,
-            offset: Some(0),
-            subjects: VecDeque::new(),
-            open: 0,
-            shared: BTreeSet::new(),
-            has_failed: false,
-        }
-    }
-
-    /// The request for a page of subjects or names.
-    fn list(&self, domain: &str, offset: u64) -> api::Request {
-        match self.target {
-            SweepTarget::Ended | SweepTarget::ExpiredSessions => {
-                api::stream_subjects(SESSIONS, &format!("$MQTT.sess.{domain}*"), offset)
-            }
-            SweepTarget::Forbidden(_) | SweepTarget::ExpiredRetained => {
-                api::stream_subjects(RETAINED, &format!("{RETAINED_PREFIX}>"), offset)
-            }
-            SweepTarget::SharedConsumers => api::consumer_names(MESSAGES, offset),
-        }
-    }
-
-    /// The request for one entry of a page.
-    fn load(&self, entry: &str) -> api::Request {
-        match self.target {
-            SweepTarget::Ended | SweepTarget::ExpiredSessions => api::load_last(SESSIONS, entry),
-            SweepTarget::Forbidden(_) | SweepTarget::ExpiredRetained => {
-                api::load_last(RETAINED, entry)
-            }
-            SweepTarget::SharedConsumers => api::consumer_info(MESSAGES, entry),
-        }
-    }
-
-    /// The request that corrects the inactive threshold of a shared subscription's consumer, if it
-    /// is wrong. `configured` is the threshold of all MQTT consumers, or 0.
-    fn correct_threshold(
-        &self,
-        config: serde_json::Value,
-        configured: i64,
-    ) -> Option<api::Request> {
-        let mut config: ConsumerConfig = serde_json::from_value(config).ok()?;
-        let is_abandoned = !self.shared.contains(&config.durable_name);
-        if !is_shared(&config.durable_name) || (is_abandoned && self.has_failed) {
-            return None;
-        }
-        let wanted = if is_abandoned && configured == 0 { ABANDONED_THRESHOLD } else { configured };
-        if config.inactive_threshold == wanted {
-            return None;
-        }
-        config.inactive_threshold = wanted;
-        Some(api::create_consumer(MESSAGES, &config))
-    }
-}
-
-/// Whether a name from a response is that of a shared subscription's consumer, and fits a subject.
-fn is_shared(name: &str) -> bool {
-    name.starts_with(SHARED_CONSUMER_PREFIX) && has_no_separator(name.as_bytes())
+/// The state of an account's sweeps.
+#[derive(Default)]
+pub(super) struct Sweeps {
+    /// The first one is running.
+    passes: VecDeque<Pass>,
+    awaits_response: bool,
+    /// The sessions that were given jobs.
+    working: Vec<IdHash>,
+    /// No client connects yet: what it published would not be kept for the lost consumers.
+    pub holds_clients: bool,
+    /// The other servers that have connections, each with how often in a row it was out of reach.
+    absences: BTreeMap<IdHash, u8>,
+    /// The last [`ConsumerSweep::suspects`].
+    suspects: BTreeSet<String>,
 }
 
 impl Sessions {
-    /// Ends the sessions of this server that a crash has left behind.
-    pub(super) fn sweep_sessions(&mut self) {
-        self.sweeps.push_back(Sweep::new(SweepTarget::Ended));
+    /// Queues the sweep that repairs what a restart has left.
+    pub(super) fn queue_first_sweep(&mut self) {
+        if self.is_stopping {
+            return;
+        }
+        let settings = &self.context.settings;
+        self.sweeps.holds_clients = settings.hosting == Hosting::Alone && settings.consumers.memory;
+        let findings = Findings { is_first: true, ..Findings::default() };
+        self.sweeps.passes.push_back(Pass::Records(Walk::new(SESSIONS), findings));
         self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
+    }
+
+    /// Starts the periodic sweep, unless an earlier one is still running.
+    pub(super) fn sweep_periodically(&mut self) {
+        self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
+        if self.has_streams() && self.sweeps.passes.is_empty() && !self.is_stopping {
+            // The walk begins at once, and so ends before the records of a server that returns.
+            for server in self.sweeps.absences.keys() {
+                self.context.effect(Effect::Probe(*server));
+            }
+            let watched = self.sessions.iter().filter(|(_, session)| session.is_watched);
+            self.sweeps.passes.extend([
+                Pass::Records(Walk::new(SESSIONS), Findings::default()),
+                Pass::Connected(watched.map(|(hash, _)| *hash).collect()),
+                Pass::Expired(Walk::new(RETAINED)),
+            ]);
+        }
         self.sweep();
     }
 
-    /// Starts the periodic sweeps, unless earlier ones are still running.
-    pub(super) fn sweep_periodically(&mut self) {
-        self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
-        if self.has_streams() && self.sweeps.is_empty() && !self.is_stopping {
-            self.sweeps.push_back(Sweep::new(SweepTarget::ExpiredSessions));
-            self.sweeps.push_back(Sweep::new(SweepTarget::ExpiredRetained));
-            self.sweep();
+    /// Takes the result of an [`Effect::Probe`].
+    pub fn probed(&mut self, server: IdHash, is_reachable: bool) {
+        if let Some(count) = self.sweeps.absences.get_mut(&server) {
+            *count = if is_reachable { 0 } else { count.saturating_add(1) };
         }
     }
 
@@ -139,128 +112,193 @@ impl Sessions {
     /// publishers may not publish them any more.
     pub fn review_retained(&mut self, validate: PublishCheck, now: u64) {
         self.context.now = now;
-        if self.has_streams() {
-            self.sweeps.push_back(Sweep::new(SweepTarget::Forbidden(validate)));
+        if self.has_streams() && !self.is_stopping {
+            self.sweeps.passes.push_back(Pass::Forbidden(Walk::new(RETAINED), validate));
             self.sweep();
         }
     }
 
-    /// Resumes the first sweep.
-    fn sweep(&mut self) {
-        while let Some(sweep) = self.sweeps.front_mut() {
-            while sweep.open < MAX_OPEN
-                && let Some(subject) = sweep.subjects.pop_front()
-            {
-                sweep.open += 1;
-                let request = sweep.load(&subject);
-                self.context.ask(None, Purpose::Swept, request);
-            }
+    /// Gives up all sweeps, because the server stops.
+    pub(super) fn end_sweeps(&mut self) {
+        self.sweeps.passes.clear();
+        self.admit_clients();
+    }
 
-            if sweep.open == 0
-                && let Some(offset) = sweep.offset.take()
-            {
-                sweep.open += 1;
-                let request = sweep.list(&self.context.settings.session_domain, offset);
-                self.context.ask(None, Purpose::SweptList(offset), request);
-            }
-
-            if sweep.open > 0 {
+    /// Resumes the running pass, unless it has to wait.
+    pub(super) fn sweep(&mut self) {
+        let has_streams = self.has_streams();
+        while !self.sweeps.awaits_response
+            && let Some(pass) = self.sweeps.passes.front_mut()
+        {
+            let sessions = &self.sessions;
+            self.sweeps.working.retain(|hash| {
+                let flow = sessions.get(hash).and_then(|session| session.flow.as_ref());
+                flow.is_some_and(|flow| flow.job.connection == 0)
+            });
+            if self.sweeps.working.len() >= MAX_JOBS {
                 return;
             }
-            if matches!(sweep.target, SweepTarget::ExpiredSessions) {
-                sweep.target = SweepTarget::SharedConsumers;
-                sweep.offset = Some(0);
-            } else {
-                self.sweeps.pop_front();
+
+            let request = match pass {
+                Pass::Records(walk, _) | Pass::Expired(walk) | Pass::Forbidden(walk, _) => {
+                    walk.request()
+                }
+                Pass::Consumers(consumers) => consumers.request(&self.context.settings),
+                Pass::Connected(hashes) => {
+                    if has_streams && let Some(hash) = hashes.pop() {
+                        self.start_jobs(hash, vec![Task::Confirm]);
+                        continue;
+                    }
+                    None
+                }
+            };
+            match request {
+                Some(request) => {
+                    self.sweeps.awaits_response = true;
+                    self.context.ask(None, Purpose::Swept, request);
+                }
+                None if self.sweeps.holds_clients && !self.sweeps.working.is_empty() => return,
+                None => self.end_pass(),
             }
         }
     }
 
-    /// Handles a response for the running sweep.
-    pub(super) fn swept(&mut self, purpose: Purpose, response: Result<ApiResponse, Failure>) {
-        let Some(sweep) = self.sweeps.front_mut() else { return };
-        sweep.open -= 1;
-        sweep.has_failed |=
-            response.as_ref().is_err_and(|failure| !failure.is(api::code::NO_MESSAGE));
-        // What cannot be read is left for the next time.
-        let Ok(response) = response else { return self.sweep() };
-
-        if let Purpose::SweptList(offset) = purpose {
-            let subjects = response.state.and_then(|state| state.subjects).unwrap_or_default();
-            let names = response.consumers.unwrap_or_default();
-            let next = offset + (subjects.len() + names.len()) as u64;
-            sweep.offset = (next < response.total && next > offset).then_some(next);
-            sweep.subjects.extend(subjects.into_keys());
-            sweep.subjects.extend(names.into_iter().filter(|name| is_shared(name)));
-        } else if let (Purpose::Swept, Some(config)) = (purpose, response.config) {
-            let configured = self.context.settings.consumers.inactive_threshold;
-            if matches!(sweep.target, SweepTarget::SharedConsumers)
-                && let Some(request) = sweep.correct_threshold(config, configured)
-            {
-                sweep.open += 1;
-                self.context.ask(None, Purpose::Nothing, request);
+    /// Handles the response to the running pass. [`Sessions::sweep`] must follow.
+    pub(super) fn swept(&mut self, response: Result<ApiResponse, Failure>) {
+        self.sweeps.awaits_response = false;
+        let Some(mut pass) = self.sweeps.passes.pop_front() else { return };
+        match &mut pass {
+            Pass::Records(walk, findings) => {
+                if let Some(message) = walk.replied(response) {
+                    self.review_record(&message, findings);
+                }
             }
-        } else if let Some(message) = response.message {
-            match &sweep.target {
-                SweepTarget::Ended => self.end_if_left(&message),
-                SweepTarget::SharedConsumers => {}
-                SweepTarget::ExpiredSessions => {
-                    if let Ok(record) = Record::decode(&message.payload()) {
-                        if record.mqtt5.is_expired(self.context.now) {
-                            self.come_due(Due::Expiry(IdHash::of(&record.id)));
-                        } else {
-                            let shared = shared_consumers(&record, self.context.settings.consumers);
-                            sweep.shared.extend(shared.into_iter().map(|it| it.durable_name));
-                        }
-                    }
+            Pass::Consumers(consumers) => consumers.replied(response, &self.context.settings),
+            Pass::Connected(_) => {}
+            Pass::Expired(walk) => {
+                if let Some(message) = walk.replied(response)
+                    && expires_at(&message.header(), &message)
+                        .is_some_and(|at| at <= self.context.now)
+                {
+                    // By sequence, which spares a newer message of the topic.
+                    self.context.delete_marker_later(message.seq);
                 }
-                SweepTarget::ExpiredRetained => {
-                    let deadline = expires_at(&message.header(), &message);
-                    if deadline.is_some_and(|at| at <= self.context.now) {
-                        // By sequence, which spares a newer message of the topic.
-                        self.context.delete_marker_later(message.seq);
-                    }
-                }
-                SweepTarget::Forbidden(validate) => {
-                    let subject = message.subject.strip_prefix(RETAINED_PREFIX).unwrap_or_default();
-                    let retained = Retained::decode(message.header(), message.payload());
-                    let is_forbidden = retained.is_ok_and(|retained| {
-                        retained.origin == self.context.settings.server
-                            && !retained.source.is_empty()
-                            && !retained.payload.is_empty()
-                            && !validate(&retained.source, subject)
-                    });
-                    if is_forbidden {
-                        self.context.effect(Effect::Forget(subject.to_owned()));
-                    }
+            }
+            Pass::Forbidden(walk, validate) => {
+                if let Some(message) = walk.replied(response)
+                    && let Some(subject) = message.subject.strip_prefix(RETAINED_PREFIX)
+                    && let Ok(retained) = Retained::decode(message.header(), message.payload())
+                    && retained.origin == self.context.settings.server
+                    && !retained.source.is_empty()
+                    && !retained.payload.is_empty()
+                    && !validate(&retained.source, subject)
+                {
+                    self.context.effect(Effect::Forget(subject.to_owned()));
                 }
             }
         }
-        self.sweep();
+        self.sweeps.passes.push_front(pass);
     }
 
-    /// Takes up a session whose timer or connection was lost with its server: it ends, or will
-    /// expire.
-    fn end_if_left(&mut self, message: &api::StoredMessage) {
-        let Ok(record) = Record::decode(&message.payload()) else { return };
-        let hash = IdHash::of(&record.id);
-        if self.sessions.contains_key(&hash) {
+    fn end_pass(&mut self) {
+        match self.sweeps.passes.pop_front() {
+            Some(Pass::Records(walk, Findings { is_first, mut owners, origins })) => {
+                owners.has_failed = walk.has_failed();
+                // After a failure, this server may be the one that is cut off.
+                self.sweeps.absences = if owners.has_failed { BTreeMap::new() } else { origins };
+                if is_first {
+                    self.admit_clients();
+                } else {
+                    let suspects = std::mem::take(&mut self.sweeps.suspects);
+                    let consumers = Box::new(ConsumerSweep::new(owners, suspects));
+                    self.sweeps.passes.push_front(Pass::Consumers(consumers));
+                }
+            }
+            Some(Pass::Consumers(consumers)) => {
+                self.sweeps.suspects = consumers.suspects;
+                // However long this sweep has taken, a SUBSCRIBE gets the whole interval.
+                self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
+            }
+            _ => {}
+        }
+    }
+
+    fn admit_clients(&mut self) {
+        if std::mem::take(&mut self.sweeps.holds_clients) {
+            self.advance_all();
+        }
+    }
+
+    /// Runs tasks in their order, before the jobs that wait for the session.
+    fn start_jobs(&mut self, hash: IdHash, tasks: Vec<Task>) {
+        if tasks.is_empty() {
             return;
         }
+        let session = self.sessions.entry(hash).or_default();
+        for work in tasks.into_iter().rev() {
+            session.jobs.push_front(Job { connection: 0, work });
+        }
+        self.sweeps.working.push(hash);
+        self.advance(hash);
+    }
 
-        let work = match (record.mqtt5.deadline(), record.mqtt5.expiry) {
-            (Some(at), _) if at <= self.context.now => Task::Expire,
-            _ if record.origin != self.context.settings.server => return,
-            _ if record.clean => Task::End { has_consumers: true, has_staged: true },
-            (Some(at), _) => {
+    fn review_record(&mut self, message: &StoredMessage, findings: &mut Findings) {
+        let settings = &self.context.settings;
+        let rest = message.subject.strip_prefix(SESSIONS_PREFIX);
+        let token = rest.and_then(|rest| rest.strip_prefix(settings.session_domain.as_str()));
+        let hash = token.and_then(|token| IdHash::parse(token.as_bytes()));
+        findings.owners.has_foreign |= hash.is_none();
+
+        let Ok(record) = Record::decode(&message.payload()) else { return };
+        let is_expired = record.mqtt5.is_expired(self.context.now);
+        let shared = shared_consumers(&record, settings.consumers);
+        let may_have_lost = findings.is_first
+            && settings.hosting == Hosting::Alone
+            && !record.clean
+            && record.cons.values().chain(&record.pubrel).chain(&shared).any(|it| it.mem_storage);
+        if !is_expired {
+            findings.owners.shared.extend(shared.into_iter().map(|it| it.durable_name));
+        }
+        let Some(hash) = hash else { return };
+        if is_expired {
+            return self.start_jobs(hash, vec![Task::Expire]);
+        }
+
+        let mut tasks = Vec::new();
+        if may_have_lost {
+            tasks.push(Task::Restore { since: DateTime::parse(&message.time).ok() });
+        }
+        if self.is_unattended(hash, &record, findings) {
+            if let Some(at) = record.mqtt5.deadline() {
                 // Clients can write any time into a record.
                 let latest = self.context.now.saturating_add(u64::from(u32::MAX) * 1000);
-                return self.due.set(Due::Expiry(hash), at.min(latest));
+                self.due.set(Due::Expiry(hash), at.min(latest));
+            } else if record.clean || record.mqtt5.expiry.is_some() {
+                tasks.push(Task::Adopt { sequence: message.seq });
             }
-            (None, Some(expiry)) => Task::Rest { expiry },
-            (None, None) => return,
+        }
+        self.start_jobs(hash, tasks);
+    }
+
+    /// Whether a session has no connection on the server that its record names.
+    fn is_unattended(&self, hash: IdHash, record: &Record, findings: &mut Findings) -> bool {
+        let settings = &self.context.settings;
+        if self.sessions.contains_key(&hash) {
+            return false;
+        }
+        if record.origin == settings.server {
+            return true;
+        }
+
+        let is_watched = record.watched && settings.hosting == Hosting::Cluster;
+        let Some(origin) = IdHash::parse(record.origin.as_bytes()).filter(|_| is_watched) else {
+            return false;
         };
-        self.sessions.entry(hash).or_default().jobs.push_back(Job { connection: 0, work });
-        self.advance(hash);
+        let absences = self.sweeps.absences.get(&origin).copied().unwrap_or(0);
+        if findings.origins.len() < MAX_ORIGINS {
+            findings.origins.insert(origin, absences);
+        }
+        // Only a periodic sweep has just probed it.
+        absences >= ABSENCES && !findings.is_first
     }
 }

@@ -5,6 +5,9 @@ use data_encoding::BASE64;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// When the model says that a record was stored.
+const RECORD_TIME: &str = "2020-01-01T00:00:00Z";
+
 /// One message a subject: subject, sequence, header and payload.
 type Messages = BTreeMap<String, (u64, Vec<u8>, Vec<u8>)>;
 
@@ -20,6 +23,8 @@ struct Streams {
     refuses: Option<&'static str>,
     /// Retained messages that an older server has stored under one subject.
     older: BTreeMap<u64, String>,
+    /// Somebody listens to the consumers.
+    is_bound: bool,
 }
 
 fn refusal(code: u16) -> Value {
@@ -78,7 +83,8 @@ impl Streams {
                     let kept = if self.older.is_empty() { 1 } else { -1 };
                     let config =
                         json!({"subjects": ["$MQTT.rmsgs.>"], "max_msgs_per_subject": kept});
-                    json!({"config": config, "state": {"subjects": page}, "total": all.len()})
+                    let state = json!({"subjects": page, "last_seq": self.sequence});
+                    json!({"config": config, "state": state, "total": all.len()})
                 }
             },
             ["STREAM", "CREATE", name] => {
@@ -95,6 +101,22 @@ impl Streams {
                 let is_last = body["max_msgs_per_subject"] == 1;
                 assert!(!is_last || self.older.len() < 2, "they would be lost");
                 json!({"config": body})
+            }
+            ["STREAM", "MSG", "GET", name] if body["next_by_subj"] == ">" => {
+                let from = body["seq"].as_u64().unwrap();
+                let all = self.messages.get(name).into_iter().flatten();
+                let later = all.filter(|(_, message)| message.0 >= from);
+                let time = if name == "$MQTT_sess" { RECORD_TIME } else { "" };
+                match later.min_by_key(|(_, message)| message.0) {
+                    None => refusal(10037),
+                    Some((subject, (sequence, header, payload))) => json!({"message": {
+                        "subject": subject,
+                        "seq": sequence,
+                        "hdrs": BASE64.encode(header),
+                        "data": BASE64.encode(payload),
+                        "time": time,
+                    }}),
+                }
             }
             ["STREAM", "MSG", "GET", _] if !body["next_by_subj"].is_null() => {
                 let from = body["seq"].as_u64().unwrap();
@@ -129,7 +151,7 @@ impl Streams {
                 json!({"success": true})
             }
             ["CONSUMER", "INFO", _, name] => match self.consumers.get(name) {
-                Some(config) => json!({"name": name, "config": config}),
+                Some(config) => json!({"config": config, "push_bound": self.is_bound}),
                 None => refusal(10014),
             },
             ["CONSUMER", "DURABLE", "CREATE", _, name] => {
@@ -171,6 +193,7 @@ fn settings() -> Settings {
             inactive_threshold: 0,
         },
         timeout_ms: 5_000,
+        hosting: Hosting::Alone,
     }
 }
 
@@ -186,6 +209,9 @@ struct World {
     deleted_markers: Vec<u64>,
     log: Vec<String>,
     takeovers: Vec<Takeover>,
+    reaches_others: bool,
+    /// The requests that arrive before the server is killed.
+    requests_left: usize,
 }
 
 impl World {
@@ -201,6 +227,8 @@ impl World {
             deleted_markers: Vec::new(),
             log: Vec::new(),
             takeovers: Vec::new(),
+            reaches_others: true,
+            requests_left: usize::MAX,
         }
     }
 
@@ -208,7 +236,10 @@ impl World {
     fn run(&mut self) {
         while let Some(effect) = self.sessions.poll_effect() {
             match effect {
+                Effect::Probe(server) => self.sessions.probed(server, self.reaches_others),
+                Effect::Ask(..) if self.requests_left == 0 => {}
                 Effect::Ask(id, request) => {
+                    self.requests_left -= 1;
                     let response = self.streams.respond(&request);
                     self.sessions.replied(id, &response, self.now);
                 }
@@ -243,6 +274,19 @@ impl World {
         self.now += ms;
         self.sessions.tick(self.now);
         self.run();
+    }
+
+    /// Starts a server on the same streams, without a client. Returns the former one.
+    fn replace_server(&mut self, settings: Settings) -> Sessions {
+        let former = std::mem::replace(&mut self.sessions, Sessions::new(settings, 2));
+        self.requests_left = usize::MAX;
+        self.sessions.wake(self.now);
+        self.run();
+        former
+    }
+
+    fn sweep(&mut self, times: usize) {
+        (0..times).for_each(|_| self.pass(sweep::INTERVAL_MS));
     }
 
     fn connect(&mut self, connection: u64, client_id: &str, clean: bool) {
@@ -999,4 +1043,147 @@ fn a_connect_waits_for_the_server_with_the_will_and_survives_its_last_write() {
     world.run();
     assert!(world.present().0);
     assert_eq!(Takeover::subject("a b\r\nPUB", IdHash::of("v5")), None);
+}
+
+/// A SUBSCRIBE creates its consumers before it stores the record that names them.
+#[test]
+fn a_kill_at_any_request_leaves_no_consumer_without_a_session() {
+    for clean in [true, false] {
+        for requests in 0..8 {
+            let mut world = World::new();
+            world.connect(1, "sub", clean);
+            world.subscribe(1, "sub", &[("old", 2 - u8::from(clean))]);
+            world.requests_left = requests;
+            world.subscribe(1, "sub", &[("foo.>", 2)]);
+            world.replace_server(settings());
+            let left = world.streams.consumers.len();
+            world.sweep(1);
+            assert_eq!(world.streams.consumers.len(), left, "a SUBSCRIBE may be under way");
+
+            world.sweep(1);
+            let record = world.streams.record("sub");
+            assert_eq!(record.is_none(), clean);
+            let owned = record.map_or(0, |it| it["cons"].as_object().unwrap().len() + 1);
+            assert_eq!(world.streams.consumers.len(), owned, "{clean} {requests}");
+        }
+    }
+}
+
+#[test]
+fn a_consumer_stays_if_there_is_any_doubt_about_its_session() {
+    for doubt in ["none", "listener", "domain", "failure", "damage"] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        world.subscribe(1, "sub", &[("foo", 2)]);
+        world.leave(1, "sub", Leave::default());
+        let streams = &mut world.streams;
+        streams.messages.get_mut("$MQTT_sess").unwrap().clear();
+        let hash = IdHash::of("sub");
+        match doubt {
+            "listener" => streams.is_bound = true,
+            "domain" => _ = streams.store(&format!("$MQTT.sess.hub.{hash}"), b"", b"{}"),
+            "failure" => streams.refuses = Some("STREAM.MSG.GET"),
+            "damage" => _ = streams.store(&format!("$MQTT.sess.{hash}"), b"", b"{"),
+            _ => {}
+        }
+        world.sweep(4);
+        assert_eq!(world.streams.consumers.len(), if doubt == "none" { 0 } else { 2 }, "{doubt}");
+    }
+}
+
+#[test]
+fn sessions_end_when_their_member_of_the_cluster_stays_out_of_reach() {
+    for hosting in [Hosting::Cluster, Hosting::Elsewhere] {
+        let mut world = World::new();
+        world.replace_server(Settings { hosting, ..settings() });
+        assert!(world.streams.messages.is_empty(), "only a client creates streams");
+        world.connect(1, "clean", true);
+        world.command(2, "v5", connect_for(10));
+        world.connect(3, "kept", false);
+        for (connection, id) in [(1, "clean"), (2, "v5"), (3, "kept")] {
+            world.subscribe(connection, id, &[("foo", 1)]);
+        }
+        world.sweep(1);
+
+        let server = "OTHER000".to_owned();
+        let origin =
+            world.replace_server(Settings { server, hosting: Hosting::Cluster, ..settings() });
+        for is_reachable in [false, false, true, false, false] {
+            world.reaches_others = is_reachable;
+            world.sweep(1);
+            assert_eq!(world.streams.consumers.len(), 3);
+        }
+        world.sweep(2);
+        let is_member = hosting == Hosting::Cluster;
+        assert_eq!(world.streams.consumers.len(), if is_member { 1 } else { 3 });
+
+        // It was only cut off, and its clients would get nothing any more.
+        world.sessions = origin;
+        world.sweep(1);
+        world.expelled.sort_unstable();
+        assert_eq!(world.expelled, if is_member { vec![1, 2] } else { Vec::new() });
+    }
+}
+
+#[test]
+fn a_disconnect_that_lifts_the_expiry_is_not_taken_for_a_lost_connection() {
+    let mut world = World::new();
+    world.command(1, "v5", connect_for(10));
+    world.leave(1, "v5", Leave::default());
+    world.replace_server(settings());
+    world.sweep(2);
+    assert!(world.streams.record("v5").is_some());
+}
+
+#[test]
+fn consumers_in_memory_are_back_before_any_client_can_publish() {
+    let consumers = ConsumerSettings { memory: true, ..settings().consumers };
+    let mut world = World::new();
+    world.sessions.set_consumers(consumers);
+    world.connect(1, "sub", false);
+    world.subscribe(1, "sub", &[("one", 1), ("two", 2)]);
+    let lost = std::mem::take(&mut world.streams.consumers);
+
+    world.sessions = Sessions::new(Settings { consumers, ..settings() }, 2);
+    world.connect(2, "publisher", true);
+    assert!(!world.present().0);
+    assert!(world.streams.requested.last().unwrap().starts_with("$MQTT.sess."));
+    assert!(world.streams.consumers.keys().eq(lost.keys()));
+    for config in world.streams.consumers.values() {
+        let takes_backlog = config["filter_subject"] != "$MQTT.msgs.two";
+        assert_eq!(config["opt_start_time"] == RECORD_TIME, takes_backlog, "{config}");
+    }
+}
+
+/// A sweep listed up to 100,000 subjects at once, and started a job for every session that had
+/// ended, however slowly those finished.
+#[test]
+fn a_sweep_reads_one_message_at_a_time_and_waits_for_its_jobs() {
+    let mut world = World::new();
+    world.connect(1, "other", false);
+    for number in 0..100 {
+        let id = format!("gone-{number}");
+        let record = json!({"id": id, "mqtt5": {"expires_at": 1}}).to_string();
+        world.streams.store(&format!("$MQTT.sess.{}", IdHash::of(&id)), b"", record.as_bytes());
+    }
+
+    world.now += sweep::INTERVAL_MS;
+    world.sessions.tick(world.now);
+    let mut slow = Vec::new();
+    while let Some(Effect::Ask(id, request)) = world.sessions.poll_effect() {
+        assert!(!String::from_utf8_lossy(&request.body).contains("subjects_filter"));
+        let response = world.streams.respond(&request);
+        if request.subject.starts_with("STREAM.PURGE") {
+            slow.push((id, response));
+        } else {
+            world.sessions.replied(id, &response, world.now);
+        }
+    }
+    assert_eq!(slow.len(), sweep::MAX_JOBS);
+
+    for (id, response) in slow {
+        world.sessions.replied(id, &response, world.now);
+    }
+    world.run();
+    assert_eq!(world.streams.messages["$MQTT_sess"].len(), 1);
 }

@@ -1,0 +1,193 @@
+//! The part of a sweep that looks for consumers which no session has. They would keep every
+//! matching message.
+//!
+//! Invariant: a consumer is deleted only if nobody listens to it, and its session's record has
+//! lacked it in two sweeps in a row. A SUBSCRIBE creates it before it stores the record.
+
+use super::{ApiResponse, Failure, IdHash, Settings};
+use crate::connections::mqtt::api::{self, Request, code};
+use crate::connections::mqtt::names::{MESSAGES, PREFIX, RELEASES};
+use crate::connections::mqtt::record::{Record, SHARED_CONSUMER_PREFIX};
+use jetstream::config::ConsumerConfig;
+use parser::line::has_no_separator;
+use std::collections::{BTreeSet, VecDeque};
+
+/// The inactive threshold of a shared subscription's consumer without members, in nanoseconds. A
+/// sweep misses a member that joins meanwhile, so it deletes nothing, and leaves the next sweeps
+/// an hour to take the threshold back.
+const ABANDONED_THRESHOLD: i64 = 3_600_000_000_000;
+/// The consumers that one sweep leaves for the next to delete.
+const MAX_SUSPECTS: usize = 16_384;
+/// After so many failed requests, the rest is left for the next sweep.
+const MAX_FAILURES: u8 = 8;
+/// The length of the random part of a consumer's name.
+const RANDOM_LEN: usize = 22;
+
+/// What the records of all sessions have shown.
+#[derive(Default)]
+pub(super) struct Owners {
+    /// The consumers of shared subscriptions.
+    pub shared: BTreeSet<String>,
+    /// Some records are those of another domain, whose consumers look like ours.
+    pub has_foreign: bool,
+    /// A request has failed, so the other fields may be incomplete.
+    pub has_failed: bool,
+}
+
+/// The request in flight.
+enum Awaited {
+    /// A page of names from this offset.
+    Names(u64),
+    Record(IdHash),
+    Info(String),
+    /// An update or a deletion.
+    Change,
+}
+
+/// One pass over the consumers of [`MESSAGES`], and then of [`RELEASES`].
+pub(super) struct ConsumerSweep {
+    owners: Owners,
+    stream: &'static str,
+    /// The offset of the next page of names; `None` after the last.
+    offset: Option<u64>,
+    /// The rest of a page. It is sorted, so the consumers of a session follow each other.
+    names: VecDeque<String>,
+    /// The consumers that are found without a session for the second time.
+    confirmed: Vec<String>,
+    change: Option<Request>,
+    awaited: Awaited,
+    failures: u8,
+    former_suspects: BTreeSet<String>,
+    /// The consumers that this sweep has found without a session.
+    pub suspects: BTreeSet<String>,
+}
+
+impl ConsumerSweep {
+    pub(super) fn new(owners: Owners, former_suspects: BTreeSet<String>) -> ConsumerSweep {
+        ConsumerSweep {
+            owners,
+            stream: MESSAGES,
+            offset: Some(0),
+            names: VecDeque::new(),
+            confirmed: Vec::new(),
+            change: None,
+            awaited: Awaited::Change,
+            failures: 0,
+            former_suspects,
+            suspects: BTreeSet::new(),
+        }
+    }
+
+    /// The next request; `None` at the end.
+    pub(super) fn request(&mut self, settings: &Settings) -> Option<Request> {
+        if self.failures >= MAX_FAILURES {
+            return None;
+        }
+        if let Some(change) = self.change.take() {
+            self.awaited = Awaited::Change;
+            return Some(change);
+        }
+        if let Some(name) = self.confirmed.pop() {
+            return Some(self.look_up(name));
+        }
+
+        let knows_owners = !self.owners.has_foreign && !self.owners.has_failed;
+        while let Some(name) = self.names.pop_front() {
+            if self.stream == MESSAGES && name.starts_with(SHARED_CONSUMER_PREFIX) {
+                return Some(self.look_up(name));
+            }
+            if knows_owners && let Some(hash) = self.session_of(&name) {
+                self.names.push_front(name);
+                self.awaited = Awaited::Record(hash);
+                return Some(api::load_session(hash, &settings.session_domain));
+            }
+        }
+
+        if self.offset.is_none() && self.stream == MESSAGES {
+            self.stream = RELEASES;
+            self.offset = Some(0);
+        }
+        let offset = self.offset.take()?;
+        self.awaited = Awaited::Names(offset);
+        Some(api::consumer_names(self.stream, offset))
+    }
+
+    /// Takes the response to [`ConsumerSweep::request`].
+    pub(super) fn replied(&mut self, response: Result<ApiResponse, Failure>, settings: &Settings) {
+        let is_absent = |it: &Failure| it.is(code::NO_MESSAGE) || it.is(code::CONSUMER_NOT_FOUND);
+        self.failures += u8::from(response.as_ref().is_err_and(|failure| !is_absent(failure)));
+
+        match (std::mem::replace(&mut self.awaited, Awaited::Change), response) {
+            (Awaited::Names(offset), Ok(response)) => {
+                let names = response.consumers.unwrap_or_default();
+                let next = offset + names.len() as u64;
+                self.offset = (next < response.total && next > offset).then_some(next);
+                self.names.extend(names.into_iter().filter(|it| has_no_separator(it.as_bytes())));
+            }
+            (Awaited::Record(hash), response) => self.compare(hash, response),
+            (Awaited::Info(name), Ok(info)) => self.change = self.change_of(&name, info, settings),
+            (Awaited::Change, _) | (_, Err(_)) => {}
+        }
+    }
+
+    fn look_up(&mut self, name: String) -> Request {
+        let request = api::consumer_info(self.stream, &name);
+        self.awaited = Awaited::Info(name);
+        request
+    }
+
+    /// The session that a consumer is named after, if any.
+    fn session_of(&self, name: &str) -> Option<IdHash> {
+        let (first, last) = name.rsplit_once('_')?;
+        if self.stream == MESSAGES {
+            IdHash::parse(first.as_bytes()).filter(|_| last.len() == RANDOM_LEN)
+        } else {
+            IdHash::parse(last.as_bytes()).filter(|hash| hash.release_consumer() == name)
+        }
+    }
+
+    /// Takes a session's consumers off the page, and compares them with its record.
+    fn compare(&mut self, hash: IdHash, response: Result<ApiResponse, Failure>) {
+        let count = self.names.iter().take_while(|it| self.session_of(it) == Some(hash)).count();
+        let mut unowned: BTreeSet<String> = self.names.drain(..count).collect();
+        match response.map(|it| it.message) {
+            Err(failure) if failure.is(code::NO_MESSAGE) => {}
+            // A PUBREL consumer stays with any record: the next SUBSCRIBE may reuse it.
+            Ok(Some(message)) if self.stream == MESSAGES => {
+                let Ok(record) = Record::decode(&message.payload()) else { return };
+                for consumer in record.cons.values() {
+                    unowned.remove(&consumer.durable_name);
+                }
+            }
+            _ => return,
+        }
+
+        for name in unowned {
+            if self.former_suspects.remove(&name) {
+                self.confirmed.push(name);
+            } else if self.suspects.len() < MAX_SUSPECTS {
+                self.suspects.insert(name);
+            }
+        }
+    }
+
+    /// Deletes a consumer without a session, or corrects the inactive threshold of a shared one.
+    fn change_of(&self, name: &str, info: ApiResponse, settings: &Settings) -> Option<Request> {
+        let mut config: ConsumerConfig = serde_json::from_value(info.config?).ok()?;
+        if config.durable_name != name || !config.deliver_subject.starts_with(PREFIX) {
+            return None;
+        }
+        if !name.starts_with(SHARED_CONSUMER_PREFIX) {
+            return (!info.push_bound).then(|| api::delete_consumer(self.stream, name));
+        }
+
+        let is_abandoned = !self.owners.shared.contains(name);
+        let configured = settings.consumers.inactive_threshold;
+        let wanted = if is_abandoned && configured == 0 { ABANDONED_THRESHOLD } else { configured };
+        if config.inactive_threshold == wanted || (is_abandoned && self.owners.has_failed) {
+            return None;
+        }
+        config.inactive_threshold = wanted;
+        Some(api::create_consumer(MESSAGES, &config))
+    }
+}
