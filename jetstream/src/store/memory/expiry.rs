@@ -54,6 +54,8 @@ impl MemoryStore {
         stored: Timestamp,
         now: Timestamp,
     ) {
+        // An append after a truncation may store below the cursor.
+        self.age_cursor = self.age_cursor.min(sequence);
         if let (Some(wheel), Some(expiry)) = (&mut self.wheel, ttl.expiry(stored)) {
             wheel.insert(sequence, expiry);
             self.arm_expiry(None, now);
@@ -155,7 +157,8 @@ impl MemoryStore {
     fn expire_by_age(&mut self, now: Timestamp, budget: &mut usize) -> Option<Duration> {
         let max_age = self.max_age()?;
         let cutoff = now.saturating_sub(max_age);
-        let mut from = self.first;
+        let mut from = self.first.max(self.age_cursor);
+        let mut is_at_cursor = true;
         while *budget > 0 {
             let (sequence, slot) = self.slots.next(from)?;
             let record = Record(&slot.record);
@@ -164,17 +167,27 @@ impl MemoryStore {
             }
             from = sequence.saturating_add(1);
             if ttl_of(record.header()) == MessageTtl::Never {
+                crate::util::work_counter::count(1);
+                // Only progress is charged, or a pass could end at the same place for ever.
+                if is_at_cursor {
+                    self.age_cursor = from;
+                    *budget -= 1;
+                }
                 continue;
             }
 
             let expiry = record.timestamp().saturating_add(max_age);
             if self.leaves_to_stream(expiry, now) {
+                is_at_cursor = false;
                 *budget -= usize::from(self.expire_one(sequence, expiry, now));
                 continue;
             }
             match self.age.decide(sequence, now) {
                 Aged::Remove => _ = self.remove_one(sequence),
-                Aged::SkipThrough(last) => from = last.saturating_add(1),
+                Aged::SkipThrough(last) => {
+                    is_at_cursor = false;
+                    from = last.saturating_add(1);
+                }
                 Aged::Stop => break,
             }
             *budget -= 1;
@@ -184,7 +197,7 @@ impl MemoryStore {
 
     /// Removes the messages up to `last`, except those that never expire.
     pub(super) fn remove_expired(&mut self, last: u64) {
-        let mut from = self.first;
+        let mut from = self.first.max(self.age_cursor);
         while let Some((sequence, slot)) = self.slots.next(from)
             && sequence <= last
         {

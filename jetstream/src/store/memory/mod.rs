@@ -75,6 +75,8 @@ pub struct MemoryStore {
     /// See [`Store::set_proposes_expiry`].
     proposes_expiry: bool,
     age: AgeExpiry,
+    /// All messages below this sequence never expire, so a pass by age starts here.
+    age_cursor: u64,
     /// When to look for expired messages next.
     age_deadline: Option<Timestamp>,
     /// Whether a message with a caller-supplied timestamp (a replicated one, for example) was
@@ -127,6 +129,7 @@ impl MemoryStore {
             age_deadline: None,
             proposes_expiry: false,
             age: AgeExpiry::new(AgeRule::Remove),
+            age_cursor: 0,
             received_any: false,
             effects: VecDeque::new(),
             scratch: Vec::new(),

@@ -35,6 +35,29 @@ fn message_is_accounted_with_sixteen_bytes_over_its_parts() {
 }
 
 #[test]
+fn messages_that_never_expire_are_visited_by_one_pass_only() {
+    let config =
+        StreamConfig { max_age: 1_000_000_000, allow_msg_ttl: true, ..conformance::config() };
+    let mut bench = bench(config);
+    for _ in 0..1_000 {
+        let header = "NATS/1.0\r\nNats-TTL: never\r\n\r\n";
+        bench.put_full("foo", header, b"", MessageTtl::Never).expect("stored");
+    }
+    let expire_one = |bench: &mut Bench| {
+        bench.put("bar");
+        bench.now = bench.now.saturating_add(Duration::from_secs(3));
+        crate::util::work_counter::of(|| bench.store.tick(bench.now).expect("open")).0
+    };
+    assert!(expire_one(&mut bench) >= 1_000);
+    assert!(expire_one(&mut bench) < 500);
+    assert_eq!(bench.ends(), (1, 1_002, 1_000));
+
+    bench.store.truncate(sequence(50), bench.now).expect("open");
+    expire_one(&mut bench);
+    assert_eq!(bench.ends(), (1, 51, 50));
+}
+
+#[test]
 fn bytes_limit_drops_the_oldest() {
     let size = 3 + 512 + 16;
     let mut bench = bench(StreamConfig { max_bytes: size * 1024, ..conformance::config() });
