@@ -74,6 +74,11 @@ impl TimeWheel {
         self.entries.remove(&(expiry.nanos(), sequence))
     }
 
+    /// Forgets the entries of the sequences above `last`.
+    pub(crate) fn truncate(&mut self, last: u64) {
+        self.entries.retain(|(_, sequence)| *sequence <= last);
+    }
+
     /// How many entries there are.
     pub fn len(&self) -> usize {
         self.entries.len()

@@ -462,7 +462,10 @@ impl FileStore {
         }
         synced?;
 
-        // Entries of the wheel above `seq` are found stale when they expire.
+        // Other messages may get these sequences, and must not inherit a time to live.
+        if let Some(wheel) = &mut self.expiry.ttls {
+            wheel.truncate(seq);
+        }
         self.expiry.forget_proposals();
         self.maintenance.emptied = true;
         self.tidy()?;

@@ -308,3 +308,15 @@ fn messages_that_never_expire_are_read_by_one_pass_only() {
     rig.tick_after(2.0);
     assert_eq!(rig.shape().0, 50);
 }
+
+#[test]
+fn a_message_inherits_no_time_to_live_from_a_truncated_one() {
+    let mut rig = Rig::with(|config| config.allow_msg_ttl = true);
+    rig.put("foo", "1");
+    rig.put_with("foo", "NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", "2");
+    let now = rig.time();
+    rig.store().truncate(seq(1), now).unwrap();
+    rig.put("foo", "3");
+    rig.tick_after(2.0);
+    assert_eq!(rig.shape().0, 2);
+}
