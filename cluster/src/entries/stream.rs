@@ -6,9 +6,11 @@ use crate::meta::assignment::Requester;
 use crate::meta::json::{Fields, Object};
 use bytes::{Buf, BufMut, Bytes};
 use jetstream::store;
+use jetstream::store::age::Expired;
 use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
 use jetstream::stream::{BatchPosition, Change, ReplicatedMessage, Stream};
+use jetstream::util::time::Timestamp;
 use jetstream::util::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
 
@@ -38,9 +40,9 @@ pub enum StreamOp {
     Marker(Marker),
     /// Committed entries before this one may be lost on all replicas.
     LossNotice,
-    /// The messages up to this sequence have passed `max_age`. It is a field in the deletion of
+    /// Messages have passed `max_age` or their time to live. It is a field in the deletion of
     /// sequence 0, which earlier versions and the Go server ignore: they go by their own clocks.
-    Expiry(u64),
+    Expiry(Expired),
     /// A range of sequences is skipped.
     Gap {
         /// The first skipped sequence.
@@ -250,7 +252,7 @@ impl StreamOp {
                 sequence: sequence.get(),
                 no_erase: true,
             }),
-            Change::Expiry(last) => StreamOp::Expiry(last.get()),
+            Change::Expiry(expired) => StreamOp::Expiry(expired),
             Change::Purge(last) => {
                 StreamOp::Purge(Purge { requested: requested(), last: last.get(), request: None })
             }
@@ -298,7 +300,11 @@ impl StreamOp {
                     None => {}
                 }
                 if let Some(last) = fields.take("expired")? {
-                    return Ok(StreamOp::Expiry(last));
+                    return Ok(StreamOp::Expiry(Expired::by_age(last)));
+                }
+                if let Some((last, until)) = fields.take::<Option<(u64, i64)>>("ttls_ended")? {
+                    let until = Timestamp::from_nanos(until);
+                    return Ok(StreamOp::Expiry(Expired::by_ttl(last, until)));
                 }
                 StreamOp::Delete(Delete {
                     requested: ClientRequest::take(&mut fields)?,
@@ -351,7 +357,12 @@ impl StreamOp {
                 return Ok(());
             }
             StreamOp::Marker(marker) => (DELETE, empty_deletion().field("marker", marker).end()),
-            StreamOp::Expiry(last) => (DELETE, empty_deletion().field("expired", last).end()),
+            StreamOp::Expiry(Expired { last, ttls_until: None }) => {
+                (DELETE, empty_deletion().field("expired", &last.get()).end())
+            }
+            StreamOp::Expiry(Expired { last, ttls_until: Some(until) }) => {
+                (DELETE, empty_deletion().field("ttls_ended", &(last.get(), until.nanos())).end())
+            }
             StreamOp::Gap { first, count } => {
                 let range = Range { first: *first, count: *count };
                 (DELETE_RANGE, crate::meta::json::json_of(&range))

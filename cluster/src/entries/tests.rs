@@ -2,6 +2,7 @@ use super::consumer;
 use super::stream::{ClientRequest, Delete, Purge, PurgeRequest, StreamOp};
 use bytes::Bytes;
 use jetstream::consumer::ConsumerOp;
+use jetstream::store::age::Expired;
 use jetstream::stream::{BatchPosition, ReplicatedMessage, Verdict};
 use jetstream::util::time::Timestamp;
 
@@ -56,7 +57,8 @@ fn operations_come_back() {
         StreamOp::Delete(Delete { requested, sequence: 4, no_erase: true }),
         StreamOp::Gap { first: 3, count: 4 },
         StreamOp::LossNotice,
-        StreamOp::Expiry(7),
+        StreamOp::Expiry(Expired::by_age(7)),
+        StreamOp::Expiry(Expired::by_ttl(7, Timestamp::from_nanos(1_800_000_000_000_000_001))),
         StreamOp::Marker(super::stream::Marker::Limits { limits, first: 2 }),
     ] {
         let encoded = op.encode().expect("short");

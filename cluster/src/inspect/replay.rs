@@ -147,10 +147,10 @@ impl Replay<'_> {
             StreamOp::Gap { first, count } => stream.apply_gap(*first, *count, now),
             StreamOp::LossNotice => stream.cut_tail(now),
             StreamOp::Purge(purge) => self.purge(purge),
-            StreamOp::Expiry(last) => {
+            StreamOp::Expiry(expired) => {
                 stream.abandon_batch();
-                let last = StreamSequence::new(*last).min(stream.position());
-                stream.store().expire_through(last).map_err(NotApplied::Failed)
+                let expired = expired.up_to(stream.position());
+                stream.store().expire_through(expired).map_err(NotApplied::Failed)
             }
             StreamOp::Delete(delete) => {
                 let sequence = StreamSequence::new(delete.sequence);

@@ -8,7 +8,7 @@
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
-use crate::store::age::AgeRule;
+use crate::store::age::{AgeRule, Expired};
 use crate::store::deletes::DeleteBlock;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -285,7 +285,7 @@ impl Store for LeasedStore {
             sequence: StreamSequence,
             random: &mut dyn RandomSource
         ) -> StoreResult<bool>;
-        fn expire_through(&mut self, last: StreamSequence) -> StoreResult<()>;
+        fn expire_through(&mut self, expired: Expired) -> StoreResult<()>;
         fn purge(&mut self) -> StoreResult<u64>;
         fn purge_matching(&mut self, request: &PurgeRequest) -> StoreResult<u64>;
         fn compact(&mut self, sequence: StreamSequence) -> StoreResult<u64>;

@@ -34,7 +34,7 @@ pub(crate) mod ttl;
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
-use crate::store::age::AgeRule;
+use crate::store::age::{AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -238,12 +238,9 @@ pub enum StoreEffect {
         /// The stream sequence of the expired message.
         sequence: StreamSequence,
     },
-    /// Messages have passed `max_age`. The leader proposes that all replicas call
+    /// Messages have passed `max_age` or their TTL. The leader proposes that all replicas call
     /// [`Store::expire_through`].
-    ProposeExpiry {
-        /// The sequence of the last expired message.
-        last: StreamSequence,
-    },
+    ProposeExpiry(Expired),
     /// The stream is to publish this message to itself, through its usual path: a delete marker or
     /// a scheduled message.
     Publish {
@@ -636,17 +633,17 @@ pub trait Store: Send {
     fn reset_proposals(&mut self);
 
     /// Sets whether expired messages get a [`StoreEffect::ProposeRemoval`] even without delete
-    /// markers. The store still removes those that are long overdue.
+    /// markers. Those that are long overdue still follow the [`AgeRule`].
     fn set_proposes_expiry(&mut self, proposes: bool);
 
-    /// Sets what becomes of messages past `max_age` that get no [`StoreEffect::ProposeRemoval`].
+    /// Sets what becomes of expired messages that get no [`StoreEffect::ProposeRemoval`].
     fn set_age_rule(&mut self, rule: AgeRule);
 
-    /// Removes the messages up to `last` as expired, except those that never expire.
+    /// Removes the messages that the leader has found expired.
     ///
     /// # Errors
     /// A block cannot be read, or the store has failed.
-    fn expire_through(&mut self, last: StreamSequence) -> StoreResult<()>;
+    fn expire_through(&mut self, expired: Expired) -> StoreResult<()>;
 
     /// When [`Store::tick`] has work, if ever.
     fn next_deadline(&self) -> Option<Timestamp>;

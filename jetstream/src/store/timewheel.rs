@@ -12,6 +12,7 @@
 use crate::util::time::Timestamp;
 use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 const VERSION: u8 = 1;
 /// Bytes before the first entry.
@@ -104,6 +105,18 @@ impl TimeWheel {
         self.entries
             .range(..=(now.nanos(), u64::MAX))
             .map(|(expiry, sequence)| (*sequence, Timestamp::from_nanos(*expiry)))
+    }
+
+    /// The entries that have expired by `now` but not by `earlier`, earliest first.
+    pub(crate) fn expired_after(
+        &self,
+        earlier: Timestamp,
+        now: Timestamp,
+    ) -> impl Iterator<Item = (u64, Timestamp)> + '_ {
+        self.entries
+            .range((Bound::Excluded((earlier.nanos(), u64::MAX)), Bound::Unbounded))
+            .map(|(expiry, sequence)| (*sequence, Timestamp::from_nanos(*expiry)))
+            .take_while(move |(_, expiry)| *expiry <= now)
     }
 
     /// The contents of `thw.db`; the wheel covers the sequences below `high_sequence`.

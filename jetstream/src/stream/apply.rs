@@ -455,7 +455,7 @@ impl Stream {
                 self.outbox.push(StreamEffect::RemovedMany { messages, first });
             }
             StoreEffect::Usage { bytes } => self.outbox.add_usage(bytes),
-            StoreEffect::ProposeExpiry { last } => self.propose_expiry(last),
+            StoreEffect::ProposeExpiry(expired) => self.propose_expiry(expired),
             StoreEffect::ProposeRemoval { sequence } => self.expired.push_back(sequence),
             StoreEffect::Publish { subject, header, payload, cause } => {
                 let from = Origin::Internal;

@@ -254,7 +254,12 @@ fn describe_stream(op: &StreamOp) -> Value {
         StreamOp::Delete(it) => json!({"op": "delete", "seq": it.sequence, "erase": !it.no_erase}),
         StreamOp::Marker(marker) => json!({"op": "marker", "marker": marker}),
         StreamOp::LossNotice => json!({"op": "loss_notice"}),
-        StreamOp::Expiry(last) => json!({"op": "expiry", "last_seq": last}),
+        StreamOp::Expiry(expired) => match expired.ttls_until {
+            None => json!({"op": "expiry", "last_seq": expired.last.get()}),
+            Some(until) => {
+                json!({"op": "ttl_expiry", "last_seq": expired.last.get(), "until": until})
+            }
+        },
         StreamOp::Gap { first, count } => json!({"op": "gap", "first_seq": first, "count": count}),
     }
 }

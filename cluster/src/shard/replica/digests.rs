@@ -4,7 +4,7 @@
 //! part of its messages. The leader then proposes its hash in a [`Marker::Compare`], and a follower
 //! with another hash reports that. Nothing is repaired: a hash does not say who is right.
 //!
-//! Each replica expires messages by its own clock, so those with a time to live, and those past
+//! A replica of version 0.1 expires messages by its own clock, so those with a TTL, and those past
 //! half of `max_age`, are left out. A replica that cannot be sure of its hash has none.
 //!
 //! Invariant: a shard has at most one part under way.

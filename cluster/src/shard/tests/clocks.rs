@@ -3,6 +3,9 @@
 
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
+use crate::entries::stream::StreamOp;
+use crate::raft::types::EntryKind;
+use jetstream::stream::ReplicatedMessage;
 use jetstream::util::clock::WallClock;
 use jetstream::util::time::Timestamp;
 use serde_json::json;
@@ -83,5 +86,59 @@ fn a_follower_whose_clock_is_past_the_age_keeps_its_messages() {
         cluster.start(2);
         cluster.seconds(30);
         assert_eq!(cluster.content("S"), numbers(0..10), "{storage}");
+    }
+}
+
+/// Restarts a server with a clock that is so many seconds ahead.
+fn restart_ahead(cluster: &mut TestCluster, server: usize, seconds: u64) {
+    cluster.take_down(server);
+    cluster.clocks_ahead.insert(server, Duration::from_secs(seconds));
+    cluster.start(server);
+    cluster.seconds(30);
+}
+
+#[test]
+fn times_to_live_end_by_the_clock_of_the_leader() {
+    for storage in ["file", "memory"] {
+        for metadata in [json!({}), json!({ "read_consistency": "strong" })] {
+            let config = json!({ "storage": storage, "allow_msg_ttl": true, "metadata": metadata });
+            let mut cluster = TestCluster::with_stream(config);
+            cluster.send("s.a", "Nats-TTL: 1h", "0");
+            cluster.send("s.a", "Nats-TTL: 5s", "ends while the follower is down");
+            restart_ahead(&mut cluster, 2, 7_200);
+            cluster.send("s.a", "Nats-TTL: 20s", "1");
+            assert_eq!(cluster.content("S"), numbers(0..2), "{storage}");
+            cluster.seconds(20);
+            assert_eq!(cluster.content("S"), numbers(0..1), "{storage}");
+        }
+    }
+}
+
+#[test]
+fn a_last_message_from_a_go_server_does_not_let_a_follower_go_by_its_clock() {
+    let mut cluster = TestCluster::with_stream(json!({ "max_age": 3_600 * SECOND }));
+    restart_ahead(&mut cluster, 2, 7_200);
+    let message = ReplicatedMessage {
+        timestamp: cluster.now,
+        subject: "s.a".into(),
+        payload: "0".into(),
+        ..ReplicatedMessage::default()
+    };
+    let entry = StreamOp::Message(message).encode().expect("short");
+    cluster.forge("S", EntryKind::Normal, vec![entry]);
+    assert_eq!(cluster.content("S"), ["0"]);
+}
+
+#[test]
+fn a_follower_that_has_not_heard_of_times_to_live_ends_them_too() {
+    for storage in ["file", "memory"] {
+        let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
+        cluster.hand_over("", 0);
+        cluster.hand_over("S", 0);
+        cluster.drop_messages("_meta_", Some(2));
+        cluster.update("S", json!({ "allow_msg_ttl": true }));
+        assert_eq!(cluster.send("s.a", "Nats-TTL: 1s", "0")["seq"], 1);
+        cluster.seconds(2);
+        assert!(cluster.content("S").is_empty(), "{storage}");
     }
 }

@@ -17,6 +17,7 @@ use crate::shard::assets::update::StreamUpdate;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{GroupId, Removed, ShardContext, ShardEvent, StreamEntry, StreamId};
+use crate::store::age::Expired;
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::Limits;
@@ -215,7 +216,7 @@ impl StreamEntry {
             self.subscriptions.update_direct(&self.stream, cx.out);
         }
         if replica_status.age_rule != before.age_rule
-            && self.stream.config().max_age > 0
+            && (self.stream.config().max_age > 0 || self.stream.config().allow_msg_ttl)
             && let StoreState::Free(_) = self.store_state()
         {
             // The store's deadline may have changed.
@@ -314,7 +315,7 @@ impl StreamEntry {
     /// [`ShardEvent::Removed`] then follows.
     pub fn expire_committed(
         &mut self,
-        last: StreamSequence,
+        expired: Expired,
         cx: &mut ShardContext<'_>,
     ) -> Poll<Removed> {
         // Earlier entries must be finished before the store leaves.
@@ -324,9 +325,9 @@ impl StreamEntry {
         }
 
         self.stream.abandon_batch();
-        let last = last.min(self.stream.position());
-        let is_slow = self.changes_slowly() && self.stream.state().first_seq <= last;
-        let expire = move |store: &mut dyn Store| store.expire_through(last);
+        let expired = expired.up_to(self.stream.position());
+        let is_slow = self.changes_slowly() && self.stream.state().first_seq <= expired.last;
+        let expire = move |store: &mut dyn Store| store.expire_through(expired);
         let finish = |stream: &mut Stream, expired: StoreResult<()>, now| {
             stream.end_applying(now);
             expired.map(|()| Ok(0)).map_err(|error| stream.removal_failed(error))

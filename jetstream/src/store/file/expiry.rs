@@ -6,7 +6,7 @@ use super::FileStore;
 use super::remove::Removal;
 use crate::config::StreamConfig;
 use crate::schedules::{ScheduleSource, Schedules};
-use crate::store::age::{AgeExpiry, AgeRule, Aged};
+use crate::store::age::{AgeExpiry, AgeRule, Aged, rule_cutoff};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::markers::marker_for;
@@ -327,9 +327,48 @@ impl FileStore {
         self.tidy()
     }
 
+    /// Removes the messages up to `last` whose time to live ends by `until`.
+    pub(super) fn end_ttls(&mut self, last: u64, until: Timestamp) -> StoreResult<()> {
+        self.removable()?;
+        // This server may not have heard yet that the stream allows them.
+        self.track_ttls()?;
+        let mut due: Vec<(u64, Timestamp)> =
+            self.expiry.ttls.iter().flat_map(|wheel| wheel.expired(until)).collect();
+        due.sort_unstable();
+
+        for (seq, expiry) in due {
+            if self.position_of(seq).is_some() {
+                if seq > last {
+                    continue;
+                }
+                match self.remove_message(seq) {
+                    // Reading a damaged message already accounts for it as lost.
+                    Ok(_) | Err(StoreError::CorruptMessage { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            if let Some(wheel) = &mut self.expiry.ttls {
+                wheel.remove(seq, expiry);
+            }
+        }
+        self.tidy()
+    }
+
+    /// Makes the first pass of a new leader due, if its followers may have times to live to end.
+    pub(super) fn arm_alignment(&mut self) {
+        if self.config.allow_msg_ttl && !self.has_markers() && self.totals.last.seq > 0 {
+            let due = self.expiry.age.alignment_due().map(Timestamp::nanos);
+            self.expiry.deadline = due.or(self.expiry.deadline);
+        }
+    }
+
+    fn has_markers(&self) -> bool {
+        self.config.subject_delete_marker_ttl > 0
+    }
+
     /// Removes what has expired while the store was closed, before anybody can read it.
     pub(super) fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
-        if self.config.subject_delete_marker_ttl > 0 || self.expiry.age.rule() != AgeRule::Remove {
+        if self.has_markers() || self.expiry.age.rule() != AgeRule::Remove {
             return Ok(());
         }
         self.expire_by_age(now, &mut { usize::MAX }).map(drop)
@@ -337,8 +376,7 @@ impl FileStore {
 
     /// Whether the stream decides about a message that has expired at `expiry`.
     fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
-        self.config.subject_delete_marker_ttl > 0
-            || (self.expiry.proposes && now.saturating_since(expiry) < ttl::MAX_OVERDUE)
+        rule_cutoff(self.has_markers(), self.expiry.proposes, now).is_none_or(|it| it < expiry)
     }
 
     /// A message that went with its whole block would go on counting as proposed, and make another
@@ -360,11 +398,12 @@ impl FileStore {
         self.effects.extend(self.expiry.age.end_pass(left > 0, now));
         waiting |= self.expiry.age.waits_since().is_some();
 
-        let mut due: Vec<(u64, Timestamp)> = match &self.expiry.ttls {
-            Some(wheel) => wheel.expired(now).collect(),
+        let cutoff = rule_cutoff(self.has_markers(), self.expiry.proposes, now);
+        let last = self.totals.last.seq;
+        let due = match &self.expiry.ttls {
+            Some(wheel) => self.expiry.age.decide_ttls(wheel, last, cutoff, now, &mut self.effects),
             None => Vec::new(),
         };
-        due.sort_unstable();
         for (seq, expiry) in due {
             if left == 0 {
                 break;
@@ -446,17 +485,25 @@ impl FileStore {
 
     /// Takes up or drops the timers as the configuration asks.
     pub(super) fn adopt_timers(&mut self, now: Timestamp) -> StoreResult<()> {
-        if !self.config.allow_msg_ttl {
+        if self.config.allow_msg_ttl {
+            self.track_ttls()?;
+        } else {
             self.expiry.ttls = None;
-        } else if self.expiry.ttls.is_none() {
-            self.expiry.ttls = Some(TimeWheel::new());
-            self.rescan_ttls(0)?;
         }
         if !self.config.allow_msg_schedules {
             self.expiry.schedules = None;
         } else if self.expiry.schedules.is_none() {
             self.expiry.schedules = Some(Schedules::new());
             self.rescan_schedules(0, now)?;
+        }
+        Ok(())
+    }
+
+    /// Builds the wheel of the times to live, unless there is one.
+    fn track_ttls(&mut self) -> StoreResult<()> {
+        if self.expiry.ttls.is_none() {
+            self.expiry.ttls = Some(TimeWheel::new());
+            self.rescan_ttls(0)?;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use super::recovery::checked_config;
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::{DiskJob, hide_dir};
-use crate::store::age::AgeRule;
+use crate::store::age::{AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -397,14 +397,20 @@ impl Store for FileStore {
 
     fn set_age_rule(&mut self, rule: AgeRule) {
         self.expiry.set_age_rule(rule);
+        self.arm_alignment();
     }
 
-    fn expire_through(&mut self, last: StreamSequence) -> StoreResult<()> {
-        self.remove_expired(last.get())
+    fn expire_through(&mut self, expired: Expired) -> StoreResult<()> {
+        let last = expired.last.get();
+        match expired.ttls_until {
+            Some(until) => self.end_ttls(last, until),
+            None => self.remove_expired(last),
+        }
     }
 
     fn reset_proposals(&mut self) {
         self.expiry.forget_proposals();
+        self.arm_alignment();
     }
 
     fn next_deadline(&self) -> Option<Timestamp> {

@@ -4,7 +4,7 @@ use super::record::Record;
 use super::{MemoryStore, Slots, SubjectState, ttl_of};
 use crate::schedules::{ScheduleSource, Schedules};
 use crate::store::StoreEffect;
-use crate::store::age::Aged;
+use crate::store::age::{Aged, rule_cutoff};
 use crate::store::error::StoreResult;
 use crate::store::limits::limit;
 use crate::store::markers::marker_for;
@@ -105,17 +105,10 @@ impl MemoryStore {
 
     /// Updates the TTL wheel, the schedules and the expiry deadline after a configuration change.
     pub(super) fn update_tracking(&mut self, now: Timestamp) {
-        if !self.config.allow_msg_ttl {
+        if self.config.allow_msg_ttl {
+            self.track_ttls();
+        } else {
             self.wheel = None;
-        } else if self.wheel.is_none() {
-            let mut wheel = TimeWheel::new();
-            for (sequence, slot) in self.slots.from(0) {
-                let record = Record(&slot.record);
-                if let Some(expiry) = ttl_of(record.header()).expiry(record.timestamp()) {
-                    wheel.insert(sequence, expiry);
-                }
-            }
-            self.wheel = Some(wheel);
         }
 
         if !self.config.allow_msg_schedules {
@@ -133,6 +126,20 @@ impl MemoryStore {
 
         self.age_deadline = None;
         self.arm_expiry(None, now);
+    }
+
+    /// Builds the wheel of the times to live, unless there is one.
+    fn track_ttls(&mut self) {
+        if self.wheel.is_none() {
+            let mut wheel = TimeWheel::new();
+            for (sequence, slot) in self.slots.from(0) {
+                let record = Record(&slot.record);
+                if let Some(expiry) = ttl_of(record.header()).expiry(record.timestamp()) {
+                    wheel.insert(sequence, expiry);
+                }
+            }
+            self.wheel = Some(wheel);
+        }
     }
 
     /// Removes expired messages, or asks the stream to remove them.
@@ -208,21 +215,43 @@ impl MemoryStore {
         }
     }
 
+    /// Removes the messages up to `last` whose time to live ends by `until`.
+    pub(super) fn end_ttls(&mut self, last: u64, until: Timestamp) {
+        // This server may not have heard yet that the stream allows them.
+        self.track_ttls();
+        let mut due: Vec<(u64, Timestamp)> =
+            self.wheel.iter().flat_map(|wheel| wheel.expired(until)).collect();
+        due.retain(|(sequence, _)| *sequence <= last || self.slots.get(*sequence).is_none());
+        due.sort_unstable();
+        for (sequence, expiry) in due {
+            self.remove_one(sequence);
+            if let Some(wheel) = &mut self.wheel {
+                wheel.remove(sequence, expiry);
+            }
+        }
+    }
+
+    /// Makes the first pass of a new leader due, if its followers may have times to live to end.
+    pub(super) fn arm_alignment(&mut self) {
+        if self.config.allow_msg_ttl && !self.has_markers() && self.last > 0 {
+            self.age_deadline = self.age.alignment_due().or(self.age_deadline);
+        }
+    }
+
     fn has_markers(&self) -> bool {
         self.config.subject_delete_marker_ttl >= 1_000_000_000
     }
 
     /// Whether the stream decides about a message that has expired at `expiry`.
     fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
-        self.has_markers()
-            || (self.proposes_expiry && now.saturating_since(expiry) < ttl::MAX_OVERDUE)
+        rule_cutoff(self.has_markers(), self.proposes_expiry, now).is_none_or(|it| it < expiry)
     }
 
     /// Expires messages by their own TTL, in sequence order.
     fn expire_by_ttl(&mut self, now: Timestamp, budget: &mut usize) {
         let Some(wheel) = &self.wheel else { return };
-        let mut expired: Vec<(u64, Timestamp)> = wheel.expired(now).collect();
-        expired.sort_unstable();
+        let cutoff = rule_cutoff(self.has_markers(), self.proposes_expiry, now);
+        let expired = self.age.decide_ttls(wheel, self.last, cutoff, now, &mut self.effects);
         for (sequence, expiry) in expired {
             if *budget == 0 {
                 return;

@@ -20,7 +20,7 @@ mod subjects;
 use crate::backup::{Frozen, FrozenMessages};
 use crate::config::{DiscardPolicy, StorageType, StreamConfig};
 use crate::schedules::Schedules;
-use crate::store::age::{AgeExpiry, AgeRule};
+use crate::store::age::{AgeExpiry, AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
@@ -771,11 +771,16 @@ impl Store for MemoryStore {
 
     fn set_age_rule(&mut self, rule: AgeRule) {
         self.age_deadline = self.age.set_rule(rule).or(self.age_deadline);
+        self.arm_alignment();
     }
 
-    fn expire_through(&mut self, last: StreamSequence) -> StoreResult<()> {
+    fn expire_through(&mut self, expired: Expired) -> StoreResult<()> {
         self.check_open()?;
-        self.remove_expired(last.get());
+        let last = expired.last.get();
+        match expired.ttls_until {
+            Some(until) => self.end_ttls(last, until),
+            None => self.remove_expired(last),
+        }
         Ok(())
     }
 
@@ -783,6 +788,7 @@ impl Store for MemoryStore {
         self.age_deadline = self.age.waits_since().or(self.age_deadline);
         self.markers.clear();
         self.age.forget();
+        self.arm_alignment();
         if let Some(schedules) = &mut self.schedules {
             schedules.clear_in_flight();
         }

@@ -20,7 +20,7 @@ mod tail;
 
 use super::Stream;
 use crate::guarantees::ReadConsistency;
-use crate::store::age::AgeRule;
+use crate::store::age::{AgeRule, Expired};
 use crate::store::error::StoreError;
 use crate::store::limits::Limits;
 use crate::store::source_positions::SourcePosition;
@@ -114,8 +114,8 @@ pub enum Change {
     Batched(BatchPosition, ReplicatedMessage),
     /// Remove a message that has expired, or that no consumer needs.
     Removal(StreamSequence),
-    /// Remove the messages up to this one, which have passed `max_age`.
-    Expiry(StreamSequence),
+    /// Remove messages that have passed `max_age` or their time to live.
+    Expiry(Expired),
     /// Remove all messages up to this one: an interest stream has no consumers.
     Purge(StreamSequence),
     /// Enforce these limits, and remove the messages below this sequence, which have expired.
@@ -172,7 +172,7 @@ pub struct ReplicaStatus {
     pub readers: QueueReaders,
     /// Too few replicas have disk space for a quorum, so the leader refuses messages.
     pub lacks_space: bool,
-    /// What the store does with messages past `max_age`.
+    /// What the store does with expired messages.
     pub age_rule: AgeRule,
 }
 
@@ -243,7 +243,8 @@ impl Stream {
         let is_strong = self.guarantees.reads == ReadConsistency::Strong;
         self.store.set_proposes_expiry(follows_log && is_strong);
 
-        let rule = if follows_log { self.replica_status().age_rule } else { AgeRule::Remove };
+        // A message from a Go server does not show that one still leads: it may be replayed.
+        let rule = self.replica_status().age_rule;
         self.store.set_age_rule(rule);
     }
 

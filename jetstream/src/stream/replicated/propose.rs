@@ -8,6 +8,7 @@
 use super::{BatchPosition, Change, ReplicatedMessage, StoreRules, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
+use crate::store::age::Expired;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
@@ -738,10 +739,10 @@ impl Stream {
         self.propose_removal(sequence);
     }
 
-    /// Proposes to remove the expired messages up to `last`. A follower does nothing.
-    pub(in crate::stream) fn propose_expiry(&mut self, last: StreamSequence) {
+    /// Proposes to remove expired messages. A follower does nothing.
+    pub(in crate::stream) fn propose_expiry(&mut self, expired: Expired) {
         if let Some(leader) = self.leader_mut() {
-            leader.proposals.push(Change::Expiry(last));
+            leader.proposals.push(Change::Expiry(expired));
         }
     }
 

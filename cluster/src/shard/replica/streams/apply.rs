@@ -393,8 +393,8 @@ impl StreamReplica {
                     }
                 }
             }
-            Ok(StreamOp::Expiry(last)) => {
-                match cx.with_stream(self.stream, |it, cx| it.expire_committed(last.into(), cx)) {
+            Ok(StreamOp::Expiry(expired)) => {
+                match cx.with_stream(self.stream, |it, cx| it.expire_committed(expired, cx)) {
                     None => Ok(()),
                     Some(Poll::Ready(removed)) => removed.map(drop),
                     Some(Poll::Pending) => {

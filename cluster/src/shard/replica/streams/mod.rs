@@ -454,7 +454,7 @@ impl StreamReplica {
         }
     }
 
-    /// What the store may do with messages past `max_age`: nothing while it may have missed an
+    /// What the store may do with expired messages: nothing while it may have missed an
     /// update, or follows a leader that proposes expiry. This server's clock may be wrong.
     fn age_rule(&mut self, is_current: bool, cx: &ClusterContext<'_>) -> AgeRule {
         let is_confirmed = cx.shards.view().leader.is_some()

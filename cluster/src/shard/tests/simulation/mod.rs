@@ -7,6 +7,7 @@
 //! `SIMULATION_LOG=1`), and their groups.
 
 mod clients;
+mod clocks;
 mod deadlines;
 mod faults;
 mod idle;

@@ -1,6 +1,7 @@
 //! Age, time to live, delete markers and schedules.
 
 use super::*;
+use crate::store::age::{AgeRule, Expired};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -319,4 +320,16 @@ fn a_message_inherits_no_time_to_live_from_a_truncated_one() {
     rig.put("foo", "3");
     rig.tick_after(2.0);
     assert_eq!(rig.shape().0, 2);
+}
+
+#[test]
+fn a_new_leader_proposes_the_times_to_live_that_it_has_ended_on_its_own() {
+    let mut rig = Rig::with(|config| config.allow_msg_ttl = true);
+    rig.put_with("foo", "NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", "1");
+    rig.tick_after(2.0);
+    rig.effects();
+    rig.store().set_age_rule(AgeRule::Propose);
+    rig.tick_after(1.0);
+    let expired = Expired::by_ttl(1, rig.time());
+    assert!(rig.effects().contains(&StoreEffect::ProposeExpiry(expired)));
 }
