@@ -107,20 +107,20 @@ impl Assignments {
     }
 
     /// Ends the recovery and returns what exists. Removals come first, in case this server still
-    /// has those streams. Only requests for assets created after `started`, this server's start,
-    /// are still answered.
-    pub fn recovered(&mut self, started: Timestamp) -> Vec<Change> {
+    /// has those streams. Only requests for assets created since this server's start are
+    /// still answered.
+    pub fn recovered(&mut self, is_before_start: impl Fn(Timestamp) -> bool) -> Vec<Change> {
         let Some(removed) = self.recovering.take() else { return Vec::new() };
         let mut changes: Vec<Change> =
             removed.into_values().map(|gone| Change::NoStream(gone, String::new())).collect();
         for streams in self.accounts.values_mut() {
             for stream in Arc::make_mut(streams).values_mut() {
-                if stream.assignment.created.to_timestamp() < started {
+                if is_before_start(stream.assignment.created.to_timestamp()) {
                     settle_stream(Arc::make_mut(&mut stream.assignment));
                 }
                 changes.push(Change::Stream(stream.assignment.clone(), None));
                 for consumer in stream.consumers.values_mut() {
-                    if consumer.created.to_timestamp() < started {
+                    if is_before_start(consumer.created.to_timestamp()) {
                         settle_consumer(Arc::make_mut(consumer));
                     }
                     changes.push(Change::Consumer(consumer.clone(), None));

@@ -82,6 +82,8 @@ pub struct Node {
     pub domain: String,
     /// When its process started.
     pub started: Timestamp,
+    /// What its clock showed when the local server started, going by its last statistics.
+    pub clock_origin: Option<Timestamp>,
     /// How often this process has published its statistics.
     pub reports: u32,
     /// The server has announced its shutdown or lame duck mode.
@@ -116,6 +118,7 @@ impl Node {
             online: true,
             seen: now,
             started: statsz.start.map(DateTime::to_timestamp).unwrap_or_default(),
+            clock_origin: server.time.map(|time| time.saturating_sub(now)),
             reports: 1,
             has_left: false,
             impaired_at: None,
@@ -166,6 +169,7 @@ struct Server {
     tags: Option<Vec<String>>,
     jetstream: bool,
     flags: u64,
+    time: Option<Timestamp>,
 }
 
 #[derive(Default, Deserialize)]

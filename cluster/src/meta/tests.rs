@@ -112,7 +112,10 @@ fn after_a_start_only_the_outcome_is_told_and_nobody_is_answered() {
         assert!(state.apply(op).is_empty());
     }
     let started = jetstream::util::time::Timestamp::from_seconds(1_900_000_000);
-    assert_eq!(told(&state.recovered(started)), ["-GONE", "+AGAIN", "+S", "+S.dur"]);
+    assert_eq!(
+        told(&state.recovered(|created| created < started)),
+        ["-GONE", "+AGAIN", "+S", "+S.dur"]
+    );
     let kept = state.stream("APP", "S").expect("it is there");
     assert_eq!((&*kept.assignment.reply, kept.assignment.group.preferred), ("", None));
 }

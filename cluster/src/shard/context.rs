@@ -6,6 +6,7 @@
 use super::assets::changes::{ChangeQueue, Origin};
 use super::exchange::{Shards, Shared};
 use super::groups::Groups;
+use super::meta::start_time::StartTime;
 use super::meta::state::Meta;
 use super::replica::Worklists;
 use super::replica::streams::repair;
@@ -267,6 +268,13 @@ impl ClusterContext<'_> {
     /// The members of the meta group.
     pub(crate) fn meta_members(&self) -> &[PeerId] {
         self.shards.meta_members(self.meta, self.groups)
+    }
+
+    /// Whether this server started after an asset was `created`.
+    pub(crate) fn started_after(&self, created: Timestamp) -> bool {
+        let leader = self.shards.view().leader.filter(|leader| *leader != self.own);
+        let start = StartTime { since: self.since, uptime: self.time, nodes: self.nodes, leader };
+        start.is_after(created)
     }
 
     /// Whether a peer is reachable and is not a Go server.

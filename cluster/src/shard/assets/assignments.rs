@@ -489,7 +489,7 @@ impl Hosting {
                     check_owner(new, cx).map_err(failed)?;
                 }
 
-                let is_restart = attempt.is_starting && created.to_timestamp() < cx.since;
+                let is_restart = attempt.is_starting && cx.started_after(created.to_timestamp());
                 if is_restart && !is_replica && orphans::take_back(new, cx).map_err(failed)? {
                     return Poll::Pending;
                 }
@@ -731,7 +731,7 @@ impl Hosting {
             cx.out.log(Level::Warn, &text);
             None
         });
-        let is_restart = attempt.is_starting && new.created.to_timestamp() < cx.since;
+        let is_restart = attempt.is_starting && cx.started_after(new.created.to_timestamp());
         let start = match initial {
             Some(state) if lost_watchers::starts_over(&config, state.delivered) => {
                 (None, Some(StreamSequence::ZERO))

@@ -20,6 +20,7 @@ pub(crate) mod move_queue;
 pub(crate) mod reconcile;
 pub(crate) mod results;
 pub(crate) mod snapshots;
+pub(crate) mod start_time;
 pub(crate) mod state;
 
 use super::api::request::audit_deletion;
@@ -42,6 +43,7 @@ use membership::ServerEvent;
 use reconcile::Reconciler;
 use serde_json::json;
 use snapshots::MetaSnapshots;
+use start_time::StartTime;
 use state::Meta;
 use std::sync::Arc;
 use xxhash_rust::xxh64::xxh64;
@@ -210,7 +212,9 @@ impl ClusterState {
     /// Lets the stream shards run their assignments once those are confirmed, or no leader has
     /// come.
     pub(super) fn check_recovered(&mut self, cx: &mut ClusterContext<'_>) {
-        let Some((changes, origin)) = cx.meta.check_recovered(cx.groups, cx.since, cx.time) else {
+        let leader = cx.meta.leader().filter(|leader| *leader != cx.own);
+        let start = StartTime { since: cx.since, uptime: cx.time, nodes: cx.nodes, leader };
+        let Some((changes, origin)) = cx.meta.check_recovered(cx.groups, &start, cx.time) else {
             return;
         };
         cx.distribute(&changes, origin);

@@ -4,6 +4,7 @@
 //! Invariant: the planned assignments are the committed ones with the proposals in flight applied,
 //! and only a leader has any in flight.
 
+use super::start_time::StartTime;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
@@ -23,6 +24,8 @@ use std::sync::Arc;
 
 /// A server that has seen no meta leader for this long starts from its last snapshot.
 const START_WITHOUT_LEADER: Time = Time::from_secs(5);
+/// How long a recovery may wait for the leader's statistics. Servers send them every 10 s.
+const AWAIT_CLOCK: Time = Time::from_secs(12);
 /// Requests are refused for lack of a leader only after the server has run this long.
 const LEADERLESS_AFTER: Time = Time::from_secs(10);
 
@@ -45,6 +48,8 @@ pub(crate) struct Meta {
     opened: Option<Time>,
     /// The entry of the current leader that ends the recovery when it is applied.
     recovered_at: Option<(Term, Index)>,
+    /// See [`Meta::awaits_clock`].
+    awaits_clock_until: Option<Time>,
     has_started_alone: bool,
     /// This server has been a member since its recovery.
     is_member: bool,
@@ -284,7 +289,7 @@ impl Meta {
     pub(super) fn check_recovered(
         &mut self,
         groups: &Groups,
-        started: Timestamp,
+        start: &StartTime<'_>,
         now: Time,
     ) -> Option<(Vec<Change>, Origin)> {
         if !self.assignments.is_recovering() || self.failure.is_some() {
@@ -297,8 +302,9 @@ impl Meta {
         if self.leader.is_some() && last.term == term && raft.current(now) {
             self.recovered_at = self.recovered_at.filter(|(of, _)| *of == term);
             let (_, index) = *self.recovered_at.get_or_insert((term, last.index));
-            if raft.progress().1 >= index {
-                return Some((self.assignments.recovered(started), Origin::Recovery));
+            if raft.progress().1 >= index && !self.awaits_clock(start, now) {
+                let changes = self.assignments.recovered(|created| start.is_after(created));
+                return Some((changes, Origin::Recovery));
             }
         }
 
@@ -307,6 +313,22 @@ impl Meta {
             && !std::mem::replace(&mut self.has_started_alone, true);
         let all = || self.assignments.all().flat_map(|stream| stream.as_changes()).collect();
         starts_alone.then(|| (all(), Origin::Unconfirmed))
+    }
+
+    /// Whether the recovery waits to learn the leader's clock, because assets are from the future.
+    fn awaits_clock(&mut self, start: &StartTime<'_>, now: Time) -> bool {
+        if start.knows_leader_clock() {
+            return false;
+        }
+        let until = self.awaits_clock_until.get_or_insert_with(|| {
+            let is_needed = self.assignments.all().any(|stream| {
+                let consumers = stream.consumers.values().map(|consumer| consumer.created);
+                let mut times = consumers.chain([stream.assignment.created]);
+                times.any(|created| start.is_in_future(created.to_timestamp()))
+            });
+            if is_needed { now + AWAIT_CLOCK } else { now }
+        });
+        now < *until
     }
 }
 

@@ -20,6 +20,7 @@ use crate::shard::assets::local_id;
 use crate::shard::assets::restore::Restores;
 use crate::shard::control::asset;
 use crate::shard::meta::membership::quorum_report;
+use crate::shard::meta::start_time::StartTime;
 use jetstream::shard::{AssetId, GroupId, StoredStreams, Unhealthy};
 use jetstream::util::time::Timestamp;
 use parser::compat::quote::quote;
@@ -274,7 +275,13 @@ impl Check<'_> {
         }
 
         let created = assignment.created.to_timestamp();
-        if created > self.since && self.now.saturating_since(created) < NEW_CONSUMER {
+        let uptime = self.now.saturating_since(self.since);
+        let start =
+            StartTime { since: self.since, uptime, nodes: self.cluster.nodes, leader: None };
+        if created > self.since
+            && self.now.saturating_since(created) < NEW_CONSUMER
+            && !start.is_after(created)
+        {
             return None;
         }
         match found {

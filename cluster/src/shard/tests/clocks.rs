@@ -5,6 +5,7 @@ use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
 use crate::entries::stream::StreamOp;
 use crate::raft::types::EntryKind;
+use jetstream::problem::Kind;
 use jetstream::stream::ReplicatedMessage;
 use jetstream::util::clock::WallClock;
 use jetstream::util::time::Timestamp;
@@ -140,5 +141,32 @@ fn a_follower_that_has_not_heard_of_times_to_live_ends_them_too() {
         assert_eq!(cluster.send("s.a", "Nats-TTL: 1s", "0")["seq"], 1);
         cluster.seconds(2);
         assert!(cluster.content("S").is_empty(), "{storage}");
+    }
+}
+
+#[test]
+fn a_start_with_a_clock_that_is_behind_reports_an_emptied_stream() {
+    for (are_all_behind, are_statistics_late) in [(true, false), (false, false), (false, true)] {
+        let mut cluster = TestCluster::new(3);
+        (0..3).for_each(|server| restart_ahead(&mut cluster, server, 3_600));
+        cluster.add_stream(json!({ "num_replicas": 1 }));
+        cluster.fill(0..1);
+        cluster.seconds(10);
+        let host = cluster.leader_of("S");
+        for other in (0..3).filter(|server| are_all_behind && *server != host) {
+            restart_ahead(&mut cluster, other, 0);
+        }
+
+        cluster.wipe(host);
+        cluster.clocks_ahead.remove(&host);
+        cluster.seconds(12);
+        if are_statistics_late {
+            cluster.drop_messages(".STATSZ", Some(host));
+        }
+        cluster.start(host);
+        cluster.seconds(3);
+        cluster.drop_nothing();
+        cluster.seconds(20);
+        assert!(cluster.findings(host).contains(&Kind::StreamEmptied), "{}", cluster.log());
     }
 }

@@ -775,7 +775,8 @@ impl TestCluster {
             let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
             let statistics = json!({
                 "server": { "name": name(server), "id": format!("ID{server}"), "cluster": profile.cluster,
-                            "ver": version, "flags": profile.flags, "tags": profile.all_tags(server) },
+                            "ver": version, "flags": profile.flags, "tags": profile.all_tags(server),
+                            "time": self.clock(server) },
                 "statsz": { "raft_extensions": !profile.is_like_go, "jetstream": {
                     "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
                     "stats": { "memory": 0, "storage": 0 } } },

@@ -1,0 +1,85 @@
+//! Whether an asset was created before this server started.
+//!
+//! The time of a creation comes from the meta leader's clock. If this server's clock is behind, or
+//! all were set back, an old asset seems to be from the future. So does a new one under a leader
+//! whose clock is ahead. The times in the servers' statistics tell the two apart.
+//!
+//! Invariant: a time from the future counts as old only if no known clock, the meta leader's among
+//! them, has shown it since the start.
+
+use crate::meta::nodes::Nodes;
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use jetstream::util::time::Timestamp;
+
+/// How long statistics may be on their way. Their server's clock seems behind by that much.
+const MAX_DELAY: Time = Time::from_secs(30);
+
+/// This server's start, on its own clock and on those of the others.
+pub(crate) struct StartTime<'a> {
+    /// The start on this server's clock.
+    pub since: Timestamp,
+    pub uptime: Time,
+    pub nodes: &'a Nodes,
+    /// The meta leader, if that is another server.
+    pub leader: Option<PeerId>,
+}
+
+impl StartTime<'_> {
+    /// Whether this server started after an asset was `created`.
+    pub(crate) fn is_after(&self, created: Timestamp) -> bool {
+        let mut origins = self.nodes.iter().filter_map(|(_, node)| node.clock_origin);
+        created < self.since
+            || (self.is_in_future(created)
+                && self.knows_leader_clock()
+                && !origins.any(|origin| (origin..=self.latest(origin)).contains(&created)))
+    }
+
+    /// Whether a time is well ahead of this server's clock.
+    pub(crate) fn is_in_future(&self, time: Timestamp) -> bool {
+        self.latest(self.since) < time
+    }
+
+    /// False until the meta leader's statistics have arrived.
+    pub(crate) fn knows_leader_clock(&self) -> bool {
+        let is_known =
+            |peer: PeerId| self.nodes.get(peer).is_some_and(|it| it.clock_origin.is_some());
+        self.leader.is_none_or(is_known)
+    }
+
+    /// The latest time that a clock may show now, which showed `origin` at the start.
+    fn latest(&self, origin: Timestamp) -> Timestamp {
+        origin.saturating_add(self.uptime + MAX_DELAY)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::nodes::{Node, peer_id};
+
+    #[test]
+    fn a_time_from_the_future_is_old_unless_the_leader_may_have_given_it_since() {
+        let at = Timestamp::from_seconds;
+        for (leader_origin, created, is_old) in [
+            (None, 999, true),
+            (None, 5_000, false),
+            (Some(1_000), 1_005, false),
+            (Some(1_000), 5_000, true),
+            (Some(5_000), 1_005, false),
+            (Some(5_000), 4_999, true),
+            (Some(5_000), 5_005, false),
+        ] {
+            let mut nodes = Nodes::default();
+            let clock_origin = leader_origin.map(at);
+            nodes.insert(Node { name: "leader".to_owned(), clock_origin, ..Node::default() });
+            let start = StartTime {
+                since: at(1_000),
+                uptime: Time::from_secs(10),
+                nodes: &nodes,
+                leader: Some(peer_id("leader")),
+            };
+            assert_eq!(start.is_after(at(created)), is_old, "{leader_origin:?}, {created}");
+        }
+    }
+}
