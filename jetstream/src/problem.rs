@@ -134,6 +134,9 @@ kinds! {
     /// A certificate of a port or remote expires soon.
     CertificateExpiring = "certificate_expiring", Warning, Operator, 0, "Certificate expires soon",
         "Replace its files; the server loads them by itself.";
+    /// A replicated stream stamps its messages with a time that its leader's clock has not reached.
+    TimestampsAhead = "timestamps_ahead", Warning, Operator, 0, "Time stamps are ahead",
+        "Set the clocks right. Then wait until that time, or create the stream again.";
     /// A mirror or source receives nothing from its origin.
     OriginUnreachable = "origin_unreachable", Warning, Account, 4, "Origin is unreachable",
         "Bring the origin back, or mend the link or import that leads to it.";

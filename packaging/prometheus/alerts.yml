@@ -234,6 +234,14 @@ groups:
           description: "Replace its files; the server loads them by itself."
           runbook: docs/runbook.md#certificate_expiring
 
+      - alert: NatsTimestampsAhead
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="timestamps_ahead"})
+        labels: { severity: warning, owner: operator }
+        annotations:
+          summary: "Time stamps are ahead: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Set the clocks right. Then wait until that time, or create the stream again."
+          runbook: docs/runbook.md#timestamps_ahead
+
       - alert: NatsOriginUnreachable
         expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="origin_unreachable"})
         for: 2m

@@ -603,6 +603,23 @@ def origin_unreachable(site, server):
     server.wait_for_messages("COPY", 3)
 
 
+@drill(servers=3, clustered=True)
+def timestamps_ahead(site, *servers):
+    library = os.environ.get("FAKETIME_LIBRARY", "")
+    for server in servers:
+        server.wrapper = ["env", f"LD_PRELOAD={library}", "FAKETIME=+2d", "FAKETIME_DONT_FAKE_MONOTONIC=1", "NO_FAKE_STAT=1"]
+    site.start()
+    if site.viewer.create(num_replicas=3)["created"][:10] <= time.strftime("%F", time.gmtime()):
+        raise Skipped("libfaketime does not reach this server")
+    site.viewer.publish(1)
+    for server in servers:
+        server.stop()
+        server.wrapper = []
+    site.start()
+    site.expect("timestamps_ahead", among=servers, stream="S")
+    site.follow("timestamps_ahead")
+
+
 @drill()
 def mirror_diverged(site, server):
     site.start()

@@ -18,6 +18,8 @@ const REFUSAL_KEPT: Duration = Duration::from_secs(10 * 60);
 const DISK_ERROR_KEPT: Duration = Duration::from_secs(2 * 60);
 /// How long damage counts: over a weekend, and until replicas have been compared again.
 const DAMAGE_KEPT: Duration = Duration::from_secs(3 * 24 * 3600);
+/// Time stamps that are further ahead of the leader's clock are a problem.
+const MAX_AHEAD: Duration = Duration::from_secs(10);
 /// A new value for this key in a stream's metadata ends the reports of its losses.
 const LOSS_ACCEPTED: &str = "loss_accepted";
 
@@ -152,6 +154,7 @@ impl Stream {
         let mut findings = Vec::from_iter(self.disk_finding());
         let cannot_write = !findings.is_empty();
         findings.extend(self.incidents.report(self.last_sequence, now));
+        findings.extend(self.clock_finding(now));
         // A stream that refuses their messages drops the links to its origins itself.
         if !cannot_write && !self.incidents.has_refusal() {
             findings.extend(self.origin_findings());
@@ -159,6 +162,12 @@ impl Stream {
 
         let names = [self.account(), self.config.name.as_str(), ""];
         findings.into_iter().map(|finding| finding.of(names)).collect()
+    }
+
+    fn clock_finding(&self, now: Timestamp) -> Option<Finding> {
+        let floor = self.timestamp_floor().filter(|it| it.saturating_since(now) > MAX_AHEAD)?;
+        let cause = format!("New messages get the time {floor}, which delays their expiry.");
+        Some(Finding::new(Kind::TimestampsAhead, cause))
     }
 
     fn disk_finding(&self) -> Option<Finding> {

@@ -170,3 +170,20 @@ fn a_start_with_a_clock_that_is_behind_reports_an_emptied_stream() {
         assert!(cluster.findings(host).contains(&Kind::StreamEmptied), "{}", cluster.log());
     }
 }
+
+#[test]
+fn time_stamps_from_the_future_are_a_problem_until_their_time() {
+    let is_reported = |cluster: &mut TestCluster| {
+        (0..3).any(|server| cluster.findings(server).contains(&Kind::TimestampsAhead))
+    };
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..1);
+    assert!(!is_reported(&mut cluster));
+    set_clocks(&mut cluster, -60);
+    assert!(is_reported(&mut cluster));
+    cluster.step_down("S");
+    cluster.fill(1..2);
+    assert!(is_reported(&mut cluster), "by the next leader");
+    cluster.seconds(60);
+    assert!(!is_reported(&mut cluster));
+}

@@ -566,8 +566,14 @@ impl Stream {
         Ok(())
     }
 
+    /// The earliest time stamp that this leader gives a new message. A mirror gives none.
+    pub(in crate::stream) fn timestamp_floor(&self) -> Option<Timestamp> {
+        self.leader().filter(|_| self.config.mirror.is_none()).map(|leader| leader.latest)
+    }
+
     /// The time stamp of the next message: never before the last one, whichever server's clock gave
-    /// that.
+    /// that, and however far ahead it is. This server's clock may be the wrong one, and the next
+    /// leader would expire a message with its time early.
     fn next_timestamp(&mut self, now: Timestamp) -> Timestamp {
         let Some(leader) = self.leader_mut() else { return now };
         let ahead = leader.latest.saturating_since(now);
