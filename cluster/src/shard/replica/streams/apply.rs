@@ -71,6 +71,9 @@ pub(super) struct Progress {
     pub is_frozen: bool,
     /// The failure ends when the store takes messages again.
     pub retries: bool,
+    /// The failure that the last check has lifted. The replica has recovered only if the next check
+    /// finds none.
+    pub retried: Option<String>,
     /// When the replica was last seen up to date with a leader. For an idle one, up to a second in
     /// the future.
     pub current_at: Option<Time>,
@@ -176,8 +179,11 @@ impl StreamReplica {
     /// Stops applying entries to a replica: the next ones may build on what is missing.
     pub(super) fn fail(&mut self, error: String, cx: &mut ClusterContext<'_>) {
         if self.failure.is_none() {
-            let text = format!("JetStream stream {} critical write error: {error}", self.label());
-            cx.out.log(Level::Error, &text);
+            if self.progress.retried.take().is_none_or(|known| known != error) {
+                let text =
+                    format!("JetStream stream {} critical write error: {error}", self.label());
+                cx.out.log(Level::Error, &text);
+            }
             self.failure = Some(error);
         }
         self.progress.retries = false;

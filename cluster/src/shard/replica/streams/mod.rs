@@ -147,12 +147,14 @@ impl StreamReplica {
         }
     }
 
-    /// Whether a consumer's leader should leave this server: the replica has failed, cannot read,
-    /// catches up, has a stalled disk, or has not been current for `limit`, counted from `since` at
-    /// the earliest.
+    /// Whether a consumer's leader should leave this server: the replica or its log has failed, or
+    /// it cannot read, catches up, has a stalled disk, or has not been current for `limit`, counted
+    /// from `since` at the earliest.
     pub(super) fn is_behind(&self, since: Time, limit: Time, cx: &ClusterContext<'_>) -> bool {
         let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
         self.failure.is_some()
+            || self.progress.retried.is_some()
+            || (cx.groups.has_failed_log(self.id) && cx.groups.raft(self.id).is_none())
             || self.cannot_read()
             || (self.is_catching_up() && has_leader)
             || cx.groups.raft(self.id).is_some_and(|raft| raft.has_stalled_disk(cx.time))
@@ -294,14 +296,15 @@ impl StreamReplica {
         let error =
             if self.progress.snapshot.is_some() { stream.write_error() } else { stream.trouble() };
         if self.progress.retries && error.is_none() {
-            self.failure = None;
+            self.progress.retried = self.failure.take();
             self.progress.retries = false;
-            let text = format!("JetStream stream {} applies its log again", self.label());
-            cx.out.log(Level::Info, &text);
         } else if let Some(error) = stream.write_error().filter(|_| self.failure.is_none()) {
             // A write or a sync in the background has failed.
             self.store_failed(&error.clone(), cx);
             return false;
+        } else if self.progress.retried.take().is_some() {
+            let text = format!("JetStream stream {} applies its log again", self.label());
+            cx.out.log(Level::Info, &text);
         }
 
         if stream.has_review() {
@@ -322,6 +325,7 @@ impl StreamReplica {
             && self.is_up_to_date(cx)
             && !self.loss.is_pending()
             && self.read_failure.is_none()
+            && self.progress.retried.is_none()
     }
 
     /// Brings the limits in force in line with the configuration, where no client's update does.
@@ -573,6 +577,7 @@ pub(super) type StreamReplicas = BTreeMap<GroupId, StreamReplica>;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::tests::test_cluster::TestCluster;
     use jetstream::store::deletes::ReplicatedState;
 
     #[test]
@@ -601,5 +606,28 @@ mod tests {
             (Some(Term(1)), Some(ReplicatedState::default()));
         assert_eq!(serves(&replica), (true, false));
         assert!(!replica.is_at_rest() && !replica.serves("other", "G"));
+    }
+
+    /// Consumers are checked between the retry and its failure, so their leaders stayed for 10 s.
+    #[test]
+    fn a_replica_has_not_recovered_before_its_retry_has_succeeded() {
+        let mut cluster = TestCluster::with_stream(serde_json::json!({}));
+        cluster.seconds(1);
+        let server = cluster.follower("S");
+        let id = cluster.group_id(server, "S").expect("a group");
+        cluster.inside(server, "S", |state, cx| {
+            let replica = state.assets.replicas_mut().stream_mut(id).expect("a replica");
+            for _ in 0..3 {
+                replica.fail("no inodes".to_owned(), cx);
+                replica.progress.retries = true;
+                replica.check(false, cx);
+                assert!(replica.failure.is_none() && replica.is_behind(cx.time, Time::ZERO, cx));
+            }
+        });
+
+        cluster.seconds(2);
+        for line in ["critical write error", "applies its log again"] {
+            assert_eq!(cluster.log().matches(line).count(), 1, "{line}");
+        }
     }
 }
