@@ -20,6 +20,8 @@ use crate::util::time::Timestamp;
 
 /// Deletes that may pile up in a block by skips before a new one is started.
 const MAX_SKIPS_IN_BLOCK: u64 = 64 << 10;
+/// A clock that is set back by more than this starts a new block.
+const MAX_DISORDER_NANOS: i64 = 1_000_000_000;
 
 /// What a subject held before a message was stored.
 #[derive(Debug, Clone, Copy, Default)]
@@ -49,6 +51,11 @@ impl FileStore {
         if !self.maintenance.displaced.is_empty() && self.records_displacements() {
             // Recovery or expiry has removed these, and this message may make room for them.
             self.append_tombstones_of_displaced(None)?;
+        }
+        // A message that comes with its sequence has a time that an origin or a backup has chosen,
+        // and must not cost a block.
+        if sequence == 0 {
+            self.roll_if_earlier(timestamp)?;
         }
         self.find_room(len)?;
 
@@ -167,6 +174,9 @@ impl FileStore {
         let seq = self.next_sequence(sequence)?;
         let last_time = self.totals.last.timestamp;
         let timestamp = if dates_last || last_time == 0 { now.nanos() } else { last_time };
+        if dates_last && sequence == 0 {
+            self.roll_if_earlier(timestamp)?;
+        }
         self.append_record(&NewRecord::skip(seq, timestamp))?;
         self.account_skips(seq, timestamp);
         Ok(seq)
@@ -287,6 +297,15 @@ impl FileStore {
     /// Starts a new last block if the last one does not take a record of that length.
     pub(super) fn roll_if_full(&mut self, len: u64) -> StoreResult<()> {
         if self.last_block_takes(len) { Ok(()) } else { self.roll() }
+    }
+
+    /// Starts a new last block if the clock was set back. A search by time takes a block's last
+    /// time for its latest, but expects no order among blocks.
+    fn roll_if_earlier(&mut self, timestamp: i64) -> StoreResult<()> {
+        let is_earlier = self.blocks.back().is_some_and(|block| {
+            !block.is_empty() && block.last.timestamp.saturating_sub(timestamp) > MAX_DISORDER_NANOS
+        });
+        if is_earlier { self.roll() } else { Ok(()) }
     }
 
     pub(super) fn last_block_takes(&self, len: u64) -> bool {

@@ -302,6 +302,30 @@ fn sequence_from_time_steps_over_deletes() {
     }
 }
 
+/// A start looks for its duplicate window in this way, and forgot the ids before the step.
+#[test]
+fn a_clock_that_is_set_back_hides_no_message_from_a_search_by_time() {
+    for (behind, corrected) in [(1, 0), (5, 0), (5, 1)] {
+        let mut rig = Rig::small(10_000, |_| {});
+        rig.put("foo", "old");
+        rig.wait(7_200.0);
+        let since = rig.time();
+        rig.put("foo", "wanted");
+        for (step, messages) in [(-3_600.0, behind), (3_600.0, corrected)] {
+            rig.wait(step);
+            for _ in 0..messages {
+                rig.put("foo", "later");
+            }
+        }
+
+        assert_eq!(rig.store().sequence_from_time(since), Ok(seq(2)));
+        rig.reopen();
+        assert_eq!(rig.store().sequence_from_time(since), Ok(seq(2)));
+        rig.lose_index();
+        assert_eq!(rig.store().sequence_from_time(since), Ok(seq(2)));
+    }
+}
+
 #[test]
 fn next_and_previous_agree_with_a_scan() {
     let mut rig = Rig::small(600, |_| {});
