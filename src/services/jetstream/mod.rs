@@ -171,6 +171,11 @@ impl Handle {
         self.disk_times.is_stalled(Instant::now())
     }
 
+    /// The number of a shard that hangs in one step, as in a read that never returns.
+    pub fn stuck_shard(&self, now: Instant) -> Option<usize> {
+        self.shards.iter().position(|shard| shard.steps.is_stuck(now))
+    }
+
     /// The longest time for which a thread has held a shard's lock since the last call. Processor
     /// time is measured from the first call on.
     pub fn take_longest_step(&self) -> LongestStep {

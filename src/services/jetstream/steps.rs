@@ -1,8 +1,14 @@
-//! How long threads hold a shard's lock. Benches read that; see docs/internals/scheduling.md.
+//! How long threads hold a shard's lock. Benches and the liveness probe read that; see
+//! docs/internals/scheduling.md.
 
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+/// A step that lasts this long hangs. Steps may wait for the disk, and a restart does not help one
+/// that is merely slow.
+const STUCK_AFTER: Duration = Duration::from_secs(30);
 
 /// The longest steps by two clocks. They need not be the same step.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,6 +44,8 @@ pub(super) struct StepTimer {
     processor: AtomicU64,
     /// Processor time costs a system call, so it is only read once somebody has asked.
     is_watched: AtomicBool,
+    /// When the step began that is under way. Only probes contend for the lock.
+    began: Mutex<Option<Instant>>,
 }
 
 fn processor_time() -> Option<Duration> {
@@ -48,11 +56,19 @@ impl StepTimer {
     pub fn start(&self) -> StepStart {
         let is_watched = self.is_watched.load(Ordering::Relaxed);
         let processor = if is_watched { processor_time() } else { None };
-        StepStart { wall: Instant::now(), processor }
+        let wall = Instant::now();
+        *self.began.lock() = Some(wall);
+        StepStart { wall, processor }
+    }
+
+    /// Whether a step has been under way for [`STUCK_AFTER`].
+    pub fn is_stuck(&self, now: Instant) -> bool {
+        self.began.lock().is_some_and(|began| now.saturating_duration_since(began) >= STUCK_AFTER)
     }
 
     /// Must be called on the thread that called `start`.
     pub fn stop(&self, start: StepStart) {
+        *self.began.lock() = None;
         let record = |longest: &AtomicU64, took: Duration| {
             longest
                 .fetch_max(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -69,5 +85,19 @@ impl StepTimer {
         self.is_watched.store(true, Ordering::Relaxed);
         let take = |longest: &AtomicU64| Duration::from_nanos(longest.swap(0, Ordering::Relaxed));
         LongestStep { wall: take(&self.wall), processor: take(&self.processor) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_is_stuck_only_while_it_lasts() {
+        let steps = StepTimer::default();
+        let start = steps.start();
+        assert!(!steps.is_stuck(start.wall) && steps.is_stuck(start.wall + STUCK_AFTER));
+        steps.stop(start);
+        assert!(!steps.is_stuck(start.wall + STUCK_AFTER));
     }
 }

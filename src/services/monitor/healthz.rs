@@ -207,6 +207,10 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
                 "JetStream needs a restart after a disk error",
             )));
         }
+        if let Some(shard) = handle.stuck_shard(Instant::now()) {
+            let error = format!("thread 'jetstream-{shard}' is stuck");
+            return Err(unavailable(jetstream_error(&error)));
+        }
         return Ok(());
     }
 
