@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
-/// The report that a server is impaired, or refills, is repeated within this.
+/// The report that a server is impaired, cannot write or refills is repeated within this.
 const REPORTED_FOR: Duration = Duration::from_secs(2);
 
 /// The id that a server of that name has in every group.
@@ -90,6 +90,8 @@ pub struct Node {
     pub impaired_at: Option<Time>,
     /// When it last reported that it [refills](Nodes::is_refilling), if that was a moment ago.
     pub refilling_at: Option<Time>,
+    /// When it last reported that its disk refuses writes, if that was a moment ago.
+    pub unwritable_at: Option<Time>,
 }
 
 impl Node {
@@ -120,6 +122,7 @@ impl Node {
             has_left: false,
             impaired_at: None,
             refilling_at: None,
+            unwritable_at: None,
         })
     }
 
@@ -245,6 +248,19 @@ impl Nodes {
         }
     }
 
+    /// Whether a server is the last choice for new streams and consumers. Unlike an impaired one, a
+    /// server that only cannot write keeps its readers.
+    pub(crate) fn is_avoided(&self, peer: PeerId) -> bool {
+        self.is_impaired(peer) || self.get(peer).is_some_and(|node| node.unwritable_at.is_some())
+    }
+
+    /// Records a report that a server's disk refuses writes.
+    pub(crate) fn mark_unwritable(&mut self, peer: PeerId, now: Time) {
+        if let Some(node) = self.nodes.get_mut(&peer) {
+            node.unwritable_at = Some(now);
+        }
+    }
+
     /// Whether some replica on a server fetches messages, so that a consumer there might wait.
     pub(crate) fn is_refilling(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.refilling_at.is_some())
@@ -290,6 +306,7 @@ impl Nodes {
             if known.server_id == node.server_id {
                 node.impaired_at = known.impaired_at;
                 node.refilling_at = known.refilling_at;
+                node.unwritable_at = known.unwritable_at;
                 node.reports = known.reports.saturating_add(1);
                 node.has_left = known.has_left;
                 node.online = !known.has_left;
@@ -335,6 +352,7 @@ impl Nodes {
     ) {
         for node in self.nodes.values_mut() {
             node.impaired_at.take_if(|at| *at + REPORTED_FOR <= now);
+            node.unwritable_at.take_if(|at| *at + REPORTED_FOR <= now);
             node.refilling_at.take_if(|at| *at + REPORTED_FOR <= now);
         }
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {

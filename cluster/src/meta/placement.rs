@@ -214,7 +214,7 @@ impl Choice<'_> {
         if wanted.replicas > 1 {
             found.sort_by_key(|(peer, node)| (!node.online, self.load(*peer).replicated));
         }
-        found.sort_by_key(|(_, node)| (!node.online, node.impaired_at.is_some()));
+        found.sort_by_key(|(peer, node)| (!node.online, self.nodes.is_avoided(*peer)));
         self.keep_unique(&mut found, wanted, reasons);
 
         let missing = wanted.replicas.saturating_sub(wanted.present.len());
@@ -334,7 +334,7 @@ impl Choice<'_> {
     /// Picks the first leader at random, preferring online peers.
     pub fn preferred(&self, peers: &[PeerId], random: &mut Random) -> Option<PeerId> {
         let online = peers.iter().copied().filter(|peer| self.nodes.is_online(*peer));
-        let online: Vec<PeerId> = online.filter(|peer| !self.nodes.is_impaired(*peer)).collect();
+        let online: Vec<PeerId> = online.filter(|peer| !self.nodes.is_avoided(*peer)).collect();
         let among = if online.is_empty() { peers } else { &online };
         let at = random.below(among.len().max(1) as u64);
         among.get(usize::try_from(at).unwrap_or(0)).copied()

@@ -185,7 +185,7 @@ impl Planner<'_> {
         shuffle(&mut peers, self.random);
         let nodes = self.choice.nodes;
         peers.sort_by_key(|peer| {
-            (!nodes.is_online(*peer), nodes.is_impaired(*peer), nodes.is_refilling(*peer))
+            (!nodes.is_online(*peer), nodes.is_avoided(*peer), nodes.is_refilling(*peer))
         });
         peers
     }

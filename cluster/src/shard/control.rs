@@ -6,7 +6,7 @@
 use super::api::{consumer, interest_barrier, passed_requests};
 use super::assets::{consumer_barrier, migration, restore, watchers};
 use super::meta::broken_routes;
-use super::meta::membership::{IMPAIRED_SUBJECT, REFILLING_SUBJECT};
+use super::meta::membership::{IMPAIRED_SUBJECT, REFILLING_SUBJECT, UNWRITABLE_SUBJECT};
 use super::meta::results::Report;
 use super::meta::{legacy_leaders, move_queue};
 use super::monitor::usage;
@@ -80,6 +80,10 @@ impl ClusterState {
             && let Ok(peer) = payload[..].try_into()
         {
             cx.nodes.mark_refilling(PeerId(peer), cx.time);
+        } else if subject == UNWRITABLE_SUBJECT
+            && let Ok(peer) = payload[..].try_into()
+        {
+            cx.nodes.mark_unwritable(PeerId(peer), cx.time);
         } else if subject.starts_with(interest_barrier::PREFIX) {
             interest_barrier::answer(message, cx);
         } else if let Some(copy) = passed_requests::unpack(subject, message) {
@@ -156,6 +160,7 @@ impl ClusterState {
             migrations.responses(),
             IMPAIRED_SUBJECT.to_owned(),
             REFILLING_SUBJECT.to_owned(),
+            UNWRITABLE_SUBJECT.to_owned(),
             broken_routes::SUBJECT.to_owned(),
             interest_barrier::subject(cx.own),
             passed_requests::subjects(cx.own),
@@ -195,12 +200,17 @@ impl ClusterState {
             return;
         }
 
+        // Only the meta shard has a reserve.
+        let is_full = self.disk_reserve.as_mut().is_some_and(|reserve| reserve.tick(cx));
+        let is_unwritable = is_full
+            || cx.groups.has_failed_logs()
+            || cx.engine.needs_restart()
+            || self.hosting.failures().cannot_create_stores(cx.time);
+        cx.shards.shared().unwritable.set(cx.shard.index, usize::from(is_unwritable));
+
         if cx.shards.is_meta_shard() {
             cx.groups.notice_lost_leaders(cx.time, cx.out);
             cx.groups.reopen_due(cx.time, cx.now, cx.out);
-            if let Some(reserve) = &mut self.disk_reserve {
-                reserve.tick(cx);
-            }
             self.tick_membership(cx);
             self.legacy_leaders.tick(self.assets.migrations().inbox(), &mut self.reconciler, cx);
             self.router.tick_balance(&mut self.reconciler, cx);

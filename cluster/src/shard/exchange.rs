@@ -51,6 +51,8 @@ pub struct Shared {
     pub(super) catch_ups: Total,
     /// This server's replicas that fetch messages.
     pub(super) refills: Total,
+    /// The shards whose writes the disk refuses.
+    pub(super) unwritable: Total,
     pub(super) write_budget: Arc<WriteBudget>,
     pub(super) forwarded: Forwarded,
     /// By shard and peer: how many more of the groups that both servers are in this one leads.
@@ -101,6 +103,7 @@ impl Shared {
             groups: total(),
             catch_ups: total(),
             refills: total(),
+            unwritable: total(),
             write_budget: Arc::default(),
             forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),

@@ -18,6 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// How soon assignments that have failed are tried again, at first and at least. The disk may have
 /// been full.
 const FAILURE_RETRY: (Time, Time) = (Time::from_secs(2), Time::from_secs(300));
+/// How long new assets avoid a server that could not create a store. That stream is removed, so the
+/// server would stay the least loaded one, and fail the next creation too.
+const AVOIDED_FOR: Time = Time::from_secs(60);
 
 /// The assignments that this shard could not carry out, with the reasons.
 #[derive(Default)]
@@ -25,6 +28,8 @@ pub(crate) struct Failures {
     reasons: BTreeMap<Asset, String>,
     /// When the failed assignments are tried next, and how long that wait is.
     retry: Option<(Time, Time)>,
+    /// The end of [`AVOIDED_FOR`].
+    avoided_until: Time,
 }
 
 impl Failures {
@@ -55,6 +60,11 @@ impl Failures {
         }
     }
 
+    /// Whether the creation of a store has failed lately.
+    pub(crate) fn cannot_create_stores(&self, now: Time) -> bool {
+        now < self.avoided_until
+    }
+
     pub(crate) fn record(&mut self, asset: Asset, reason: String) {
         self.reasons.insert(asset, reason);
     }
@@ -69,6 +79,9 @@ impl Failures {
     ) {
         cx.out.log(Level::Warn, &format!("JetStream cluster could not run {asset}: {error}"));
         self.record(asset.clone(), error.to_string());
+        if error.is(ErrorKind::StreamCreate) {
+            self.avoided_until = cx.time + AVOIDED_FOR;
+        }
 
         let Some(reply) = reply else { return };
         let is_update = reply.announcement != Announcement::Created;

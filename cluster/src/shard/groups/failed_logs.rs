@@ -28,6 +28,10 @@ impl FailedLogs {
         self.failed.contains_key(&id)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.failed.is_empty() && self.broken.is_empty()
+    }
+
     /// Records a failure that may pass, such as a full disk.
     pub(super) fn retry_later(&mut self, id: GroupId, text: &str, now: Time, out: &mut dyn Host) {
         if self.failed.insert(id, None).is_none() {

@@ -321,6 +321,11 @@ impl Groups {
         self.failed.has_broken()
     }
 
+    /// Whether the log of any group has failed.
+    pub(crate) fn has_failed_logs(&self) -> bool {
+        !self.failed.is_empty()
+    }
+
     /// Whether a group's log has failed. Its member cannot tell whether the others have a leader.
     pub(crate) fn has_failed_log(&self, id: GroupId) -> bool {
         self.failed.contains(id)

@@ -22,6 +22,8 @@ use std::sync::Arc;
 pub(crate) const IMPAIRED_SUBJECT: &str = "$JSC.IMPAIRED";
 /// The subject on which a server repeats its peer id while it [refills](Nodes::is_refilling).
 pub(crate) const REFILLING_SUBJECT: &str = "$JSC.REFILLING";
+/// The subject on which a server repeats its peer id while its disk refuses writes.
+pub(crate) const UNWRITABLE_SUBJECT: &str = "$JSC.UNWRITABLE";
 /// The meta leader marks a member offline that has not answered heartbeats for this long.
 const UNRESPONSIVE: Time = Time::from_secs(4);
 /// How long a server with an empty or damaged log keeps asking a newly seen server for its state.
@@ -176,6 +178,10 @@ impl Servers {
         if cx.shards.shared().refills.get() > 0 {
             cx.nodes.mark_refilling(cx.own, cx.time);
             cx.out.send_system(REFILLING_SUBJECT, &cx.own.0);
+        }
+        if cx.shards.shared().unwritable.get() > 0 {
+            cx.nodes.mark_unwritable(cx.own, cx.time);
+            cx.out.send_system(UNWRITABLE_SUBJECT, &cx.own.0);
         }
         self.check_presence(cx);
         self.broken_routes.tick(cx);

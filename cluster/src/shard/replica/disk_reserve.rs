@@ -42,14 +42,16 @@ impl DiskReserve {
         DiskReserve { disk, dir: dir.to_owned(), bytes, is_allocated: false }
     }
 
-    /// Tells the engine whether the disk is full, and the other servers while it is.
-    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    /// Tells the engine whether the disk is full, and the other servers while it is. Returns
+    /// whether it is.
+    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         let is_full = self.check();
         cx.engine_context().set_disk_full(is_full);
         if is_full {
             let message = Outgoing::plain(FULL_SUBJECT.as_bytes(), &cx.own.0);
             cx.out.send(&cx.settings.system_account, ClientId::API, message);
         }
+        is_full
     }
 
     /// Allocates or releases the file as the free space demands. Returns whether the disk is full.

@@ -175,3 +175,27 @@ fn a_server_whose_disk_has_failed_for_a_while_asks_for_a_restart() {
     assert_eq!(publish(&mut cluster, "s.a", 1), 1);
     assert_eq!(needs_restart(&cluster), [false; 3]);
 }
+
+/// The server had the fewest streams, so it was chosen again and again.
+#[test]
+fn new_streams_avoid_a_server_that_cannot_write() {
+    for fault in ["full", "failed", "no directories"] {
+        let mut cluster = with_reserve();
+        cluster.make_meta_leader(0);
+        let disk = cluster.disk(1);
+        match fault {
+            "full" => disk.fill_up(),
+            "failed" => disk.set_fault(disk.calls(), jetstream::disk::Fault::FailFromNow),
+            _ => disk.deny("/js/A/streams/FIRST/msgs"),
+        }
+        // A server may learn of its fault only from a write.
+        let first = json!({ "name": "FIRST", "placement": { "tags": ["s1"] } });
+        cluster.ask(0, "$JS.API.STREAM.CREATE.FIRST", &first.to_string());
+        cluster.seconds(1);
+
+        for name in ["T", "U", "V", "W", "X", "Y"] {
+            cluster.api(0, &format!("STREAM.CREATE.{name}"), &json!({ "name": name }).to_string());
+            assert_ne!(cluster.leading(name), 1, "{fault}");
+        }
+    }
+}
