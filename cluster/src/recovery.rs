@@ -13,8 +13,8 @@ use std::path::Path;
 /// # Errors
 /// The directory cannot be read or written. The journal then stays for another try.
 pub fn recover_store(logs: &StoredLogs) -> io::Result<Vec<(Level, String)>> {
-    // Recovery may need the space.
-    for dir in logs.dirs().map_err(io::Error::other)? {
+    // Recovery may need the space. An account whose link is broken fails when it is opened.
+    for dir in logs.dirs().map_err(io::Error::other)?.into_iter().flatten() {
         remove_disk_reserve(&*logs.disk, &dir);
     }
     let Some(journal) = logs.disk.journal() else {
@@ -66,7 +66,8 @@ fn move_beside_logs(logs: &StoredLogs, name: &str) -> io::Result<()> {
         entries => entries?,
     };
     let dirs = logs.dirs().map_err(io::Error::other)?;
-    let system = dirs.iter().find(|dir| disk.metadata(dir).is_ok()).and_then(|dir| dir.parent());
+    let system =
+        dirs.iter().flatten().find(|dir| disk.metadata(dir).is_ok()).and_then(|dir| dir.parent());
     let system: &Path = system.ok_or(io::ErrorKind::NotFound)?;
 
     let new = system.join(name);

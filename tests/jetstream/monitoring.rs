@@ -48,6 +48,10 @@ fn health_tells_of_what_is_missing_and_of_what_was_not_recovered() {
     let all = server.monitor("/healthz?details=true");
     let of = |n: usize| (all["errors"][n]["account"].as_str(), all["errors"][n]["type"].as_str());
     assert_eq!((of(0), of(1)), ((Some("OLD"), Some("ACCOUNT")), (Some("$G"), Some("STREAM"))));
+    // The directory of an account may be a link.
+    std::os::unix::fs::symlink("OLD", store.path().join("jetstream/LINK")).expect("linked");
+    assert_eq!(server.monitor("/healthz")["error"], unknown.replace("OLD", "LINK"));
+    std::fs::remove_file(store.path().join("jetstream/LINK")).expect("removed");
 }
 
 /// The page showed who receives most since the start, and no consumer at all.

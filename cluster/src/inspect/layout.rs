@@ -97,12 +97,12 @@ impl Layout {
 
 /// The names and paths of the directories in `dir`, also of linked ones, but not of hidden ones.
 fn subdirectories(disk: &dyn Disk, dir: &Path, findings: &mut Findings) -> Vec<(String, PathBuf)> {
-    let entries = findings.ok(dir.display(), disk.list_if_exists(dir)).into_iter().flatten();
+    let entries = findings.ok(dir.display(), jetstream::disk::subdirectories(disk, dir));
     let mut found = Vec::new();
-    for entry in entries.filter(|entry| !entry.name.starts_with('.')) {
-        let path = dir.join(&entry.name);
-        if findings.ok(path.display(), disk.metadata(&path)).is_some_and(|it| it.is_dir) {
-            found.push((entry.name, path));
+    for entry in entries.into_iter().flatten() {
+        let path = dir.join(entry.as_ref().unwrap_or_else(|link| &link.name));
+        if let Some(name) = findings.ok(path.display(), entry.map_err(|link| link.error)) {
+            found.push((name, path));
         }
     }
     found

@@ -261,6 +261,35 @@ pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// An entry that may be a link to a directory, but cannot be followed. A missing target counts too:
+/// its volume may not be mounted.
+#[derive(Debug)]
+pub struct BrokenLink {
+    /// The name of the entry.
+    pub name: String,
+    /// Why it cannot be followed.
+    pub error: io::Error,
+}
+
+/// The names of the directories in `dir`, sorted: also of linked ones, but not of hidden ones. None
+/// if `dir` does not exist. Each link has its own result, so that a broken one hides no other.
+///
+/// # Errors
+/// `dir` cannot be listed.
+pub fn subdirectories(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<Result<String, BrokenLink>>> {
+    let follow = |DirEntry { name, is_dir }: DirEntry| {
+        if is_dir {
+            return Some(Ok(name));
+        }
+        match disk.metadata(&dir.join(&name)) {
+            Ok(target) => target.is_dir.then_some(Ok(name)),
+            Err(error) => Some(Err(BrokenLink { name, error })),
+        }
+    };
+    let entries = disk.list_if_exists(dir)?.into_iter();
+    Ok(entries.filter(|entry| !entry.name.starts_with('.')).filter_map(follow).collect())
+}
+
 /// Counts the directories that do not exist, from `dir` upwards.
 pub fn missing_levels(disk: &dyn Disk, dir: &Path) -> io::Result<usize> {
     let mut missing = 0;

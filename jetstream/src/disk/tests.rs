@@ -188,3 +188,20 @@ fn the_removal_of_a_directory_does_not_take_the_files_of_its_successor() {
     disk.power_loss();
     assert_eq!(disk.read(&path).unwrap(), b"new");
 }
+
+#[test]
+fn subdirectories_include_links_and_hide_no_error() {
+    let (disk, _) = sim_with_file(1, b"");
+    for (name, is_link) in [(".hidden", false), ("bad", true), ("link", true), ("plain", false)] {
+        disk.create_dir_all(&dir().join(name)).unwrap();
+        disk.mount(dir().join(name), is_link);
+    }
+    disk.deny(dir().join("bad"));
+    let found = subdirectories(&disk, &dir()).unwrap();
+    let names = found.iter().map(|it| it.as_deref().map_err(|link| link.name.as_str()));
+    assert_eq!(Vec::from_iter(names), [Err("bad"), Ok("link"), Ok("plain")]);
+
+    assert!(subdirectories(&disk, &dir().join("missing")).unwrap().is_empty());
+    disk.deny(dir());
+    assert!(subdirectories(&disk, &dir()).is_err());
+}

@@ -35,6 +35,7 @@ use crate::connections::server::HubEvent;
 use crate::core::internal::{CommandQueue, Inbox};
 use crate::services::server::ServerServices;
 use cluster::shard::{MetaReport, ServerShard, ShardCommand};
+use jetstream::disk::{RealDisk, subdirectories};
 use jetstream::shard::accounts::usage::ServerUsage;
 use jetstream::shard::{AccountsInUse, Host, Settings};
 use jetstream::util::time::Timestamp;
@@ -355,12 +356,14 @@ pub fn is_enabled_for(server: &ServerServices, account: &str) -> bool {
 }
 
 /// The accounts that something is stored for, whether they are known or not.
-pub fn stored_accounts(handle: &Handle) -> Vec<String> {
-    // Without the directory nothing is stored.
-    let entries = std::fs::read_dir(&handle.settings().store_dir).into_iter().flatten().flatten();
-    let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    let names = directories.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| !name.starts_with('.')).collect()
+///
+/// # Errors
+/// The store directory cannot be listed.
+pub fn stored_accounts(handle: &Handle) -> Result<Vec<String>, String> {
+    let found = subdirectories(&RealDisk, &handle.settings().store_dir)
+        .map_err(|error| format!("JetStream cannot list its store directory: {error}"))?;
+    // A broken link may lead to streams too.
+    Ok(found.into_iter().map(|it| it.unwrap_or_else(|link| link.name)).collect())
 }
 
 /// Applies the configured JetStream limits of accounts, and waits for the shards. Does nothing in
@@ -398,7 +401,14 @@ pub fn follow_meta_compaction(server: &ServerServices, options: &JetStreamOption
 /// their clients connect.
 pub fn fetch_stored_accounts(server: &ServerServices) {
     let Some(handle) = server.jetstream() else { return };
-    for name in stored_accounts(&handle) {
+    let names = match stored_accounts(&handle) {
+        Ok(names) => names,
+        Err(error) => {
+            log_error!(server.core().log, "{error}");
+            return;
+        }
+    };
+    for name in names {
         let loaded = server.core().account(&name).is_some_and(|account| account.trust().is_some());
         if !loaded && nkey::is_public(KeyType::Account, &name) {
             // The account loader logs a failure.

@@ -141,9 +141,11 @@ fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
     if server.authenticator().operators().is_some() {
         return Vec::new();
     }
-    let mut names = stored_accounts(handle);
+    let mut names = match stored_accounts(handle) {
+        Ok(names) => names,
+        Err(error) => return vec![HealthError::new(ErrorType::JetStream, error)],
+    };
     names.retain(|name| server.account(name).is_none());
-    names.sort_unstable();
     let error = |account: String| {
         let error = format!("JetStream account '{account}' could not be resolved");
         HealthError { account, ..HealthError::new(ErrorType::Account, error) }

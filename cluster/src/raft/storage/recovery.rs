@@ -1,10 +1,9 @@
 //! What concerns all logs of a store directory at once, while no group runs.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use jetstream::config::StorageType;
-use jetstream::disk::{Disk, SharedDisk};
+use jetstream::disk::{BrokenLink, SharedDisk, subdirectories};
 use jetstream::metadata::Metadata;
 use jetstream::shard::{Keys, Secrets};
 use jetstream::store::error::StoreResult;
@@ -31,37 +30,33 @@ pub struct StoredLogs {
     pub secrets: Secrets,
 }
 
-/// The directories in `dir` that are not hidden, also linked ones; none if it is missing.
-fn subdirectories(disk: &dyn Disk, dir: &Path) -> StoreResult<Vec<String>> {
-    match disk.list(dir) {
-        Ok(entries) => {
-            // No log can be opened behind a link that cannot be followed.
-            let leads_to_dir =
-                |name: &str| disk.metadata(&dir.join(name)).is_ok_and(|it| it.is_dir);
-            let shown = entries.into_iter().filter(|it| !it.name.starts_with('.'));
-            let dirs = shown.filter(|it| it.is_dir || leads_to_dir(&it.name));
-            Ok(dirs.map(|it| it.name).collect())
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(disk_error("read", dir, &error)),
-    }
-}
-
 impl StoredLogs {
-    /// Where each account would have its [`LOGS_DIR`].
+    /// Where each account would have its [`LOGS_DIR`], or why its link cannot be followed.
     ///
     /// # Errors
     /// The store directory cannot be listed.
-    pub fn dirs(&self) -> StoreResult<Vec<PathBuf>> {
-        let accounts = subdirectories(&*self.disk, &self.store_dir)?;
-        Ok(accounts.iter().map(|account| self.store_dir.join(account).join(LOGS_DIR)).collect())
+    pub fn dirs(&self) -> StoreResult<Vec<StoreResult<PathBuf>>> {
+        let logs_of = |account: String| self.store_dir.join(account).join(LOGS_DIR);
+        let mut accounts = self.names_in(&self.store_dir)?;
+        // The store may be the root of a file system.
+        accounts.retain(|it| !matches!(it.as_deref(), Ok("lost+found")));
+        Ok(accounts.into_iter().map(|account| account.map(logs_of)).collect())
     }
 
-    /// How to open each log without knowing its assignment.
+    fn names_in(&self, dir: &Path) -> StoreResult<Vec<StoreResult<String>>> {
+        let found = subdirectories(&*self.disk, dir).map_err(|it| disk_error("read", dir, &it))?;
+        let failed = |link: BrokenLink| disk_error("read", &dir.join(link.name), &link.error);
+        Ok(found.into_iter().map(|it| it.map_err(failed)).collect())
+    }
+
+    /// How to open each log without knowing its assignment. A broken link fails it: the logs behind
+    /// it would count as sound once it works again.
     fn all(&self) -> StoreResult<Vec<LogOptions>> {
         let mut all = Vec::new();
         for logs in self.dirs()? {
-            for group in subdirectories(&*self.disk, &logs)? {
+            let logs = logs?;
+            for group in self.names_in(&logs)? {
+                let group = group?;
                 let dir = logs.join(&group);
                 // Not `msgs`, which is away for a moment when a log is emptied.
                 let is_in_files = self

@@ -412,3 +412,17 @@ fn offline_recovery_moves_the_journal_into_the_logs() {
         assert_eq!(found.log.last(), Position::new(1, 3));
     }
 }
+
+/// The logs behind the link were passed over, and the journal that was damaged was let go.
+#[test]
+fn logs_behind_a_broken_link_do_not_count_as_marked() {
+    let disk = SimDisk::new(1);
+    let server = start(&disk, &None).expect("a start");
+    let account = server.store_dir.join("linked");
+    server.disk.create_dir_all(&account).expect("room");
+    disk.mount(&account, true);
+    disk.deny(&account);
+    assert!(server.mark_damaged().is_err());
+    disk.end_outage();
+    assert!(server.mark_damaged().is_ok());
+}
