@@ -1,8 +1,9 @@
 //! Whose store directory this is (docs/cluster.md). The server's name decides which streams are
 //! assigned to it, and the system account where its logs are.
 //!
-//! Invariant: a start is refused only if the directory shows that it would lose data, and before
-//! any log or stream is opened. A directory without a record belongs to whoever starts on it.
+//! Invariant: a start is refused only if the directory shows that it would lose data, or cannot be
+//! read to rule that out, and before any log or stream is opened. A directory without a record
+//! belongs to whoever starts on it.
 
 use super::NAME;
 use crate::raft::storage::LOGS_DIR;
@@ -31,18 +32,16 @@ impl Names {
         cx.logs_dir().join(NAMES_FILE)
     }
 
-    /// Reads the record. One that cannot be used is logged, and keeps no server from starting.
-    pub(super) fn load(cx: &mut ClusterContext<'_>) -> Names {
+    /// Reads the record. A damaged one is logged, and keeps no server from starting.
+    pub(super) fn load(cx: &mut ClusterContext<'_>) -> Result<Names, String> {
         let path = Names::path(cx);
-        let names = match cx.engine.disk().read_if_exists(&path) {
-            Ok(Some(content)) => Names::decode(&content).map_err(std::io::Error::other),
-            Ok(None) => Ok(Names::default()),
-            Err(error) => Err(error),
-        };
-        names.unwrap_or_else(|error| {
+        let content = cx.engine.disk().read_if_exists(&path);
+        let content = content.map_err(|error| unchecked(Unusable::unreadable(&path, &error)))?;
+        let Some(content) = content else { return Ok(Names::default()) };
+        Ok(Names::decode(&content).unwrap_or_else(|error| {
             cx.out.log(Level::Warn, &format!("Ignoring {}: {error}", path.display()));
             Names::default()
-        })
+        }))
     }
 
     fn decode(content: &[u8]) -> serde_json::Result<Names> {
@@ -79,7 +78,7 @@ impl Names {
 
         let loss = if self.others.contains(new) {
             format!("the member {new:?} would run without its own streams and votes")
-        } else if let Some(stream) = find_stream(|replicas| replicas <= 1, cx) {
+        } else if let Some(stream) = find_stream(|replicas| replicas <= 1, cx)? {
             format!(
                 "unreplicated streams such as {stream} would be set aside, and deleted within a day"
             )
@@ -102,7 +101,7 @@ pub(super) fn check_system_account(cx: &ClusterContext<'_>) -> Result<(), String
     let files = cx.engine.files();
     if files.exists(&cx.logs_dir()) == Ok(false)
         && let Ok(Some(old)) = files.account_with_meta_log()
-        && let Some(stream) = find_stream(|replicas| replicas > 1, cx)
+        && let Some(stream) = find_stream(|replicas| replicas > 1, cx)?
     {
         return Err(format!(
             "the store directory was used with the system account {old:?}, not with {:?}: \
@@ -116,16 +115,22 @@ pub(super) fn check_system_account(cx: &ClusterContext<'_>) -> Result<(), String
     Ok(())
 }
 
-/// Names a stored stream whose number of replicas `is_wanted`, or cannot be read now. If the
-/// streams cannot be listed, none is set aside either.
-fn find_stream(is_wanted: fn(i64) -> bool, cx: &ClusterContext<'_>) -> Option<String> {
-    let mut streams = all_stored_streams(cx).ok()?.into_iter();
-    let StreamKey { account, name } =
-        streams.find(|it| match cx.engine.stored_stream(&it.account, &it.name) {
-            Ok(stored) => stored.is_some_and(|stored| is_wanted(stored.config.num_replicas)),
-            Err(error) => matches!(error, Unusable::Unreadable(_)),
-        })?;
-    Some(format!("'{account} > {name}'"))
+/// Names a stored stream whose number of replicas `is_wanted`, or cannot be read now. A failed
+/// listing refuses the start: a later one may succeed, and set the streams aside.
+fn find_stream(
+    is_wanted: fn(i64) -> bool,
+    cx: &ClusterContext<'_>,
+) -> Result<Option<String>, String> {
+    let mut streams = all_stored_streams(cx).map_err(unchecked)?.into_iter();
+    let found = streams.find(|it| match cx.engine.stored_stream(&it.account, &it.name) {
+        Ok(stored) => stored.is_some_and(|stored| is_wanted(stored.config.num_replicas)),
+        Err(error) => matches!(error, Unusable::Unreadable(_)),
+    });
+    Ok(found.map(|StreamKey { account, name }| format!("'{account} > {name}'")))
+}
+
+fn unchecked(error: Unusable) -> String {
+    format!("cannot check that the store directory belongs to this server: {error}")
 }
 
 #[cfg(test)]
@@ -184,6 +189,21 @@ mod tests {
                 assert_eq!(cluster.content("S"), numbers(0..10), "{case}, R{replicas}");
             }
         }
+    }
+
+    #[test]
+    fn a_start_under_a_wrong_name_is_refused_whichever_call_fails() {
+        for call in 0..1_000 {
+            let (mut cluster, host) = stopped(1);
+            cluster.disk(host).plan_outage(call, false);
+            let starts = starts_with(&mut cluster, host, NEW_NAME);
+            let failed = cluster.disk(host).end_outage();
+            assert!(!starts, "call {call} for {failed:?}");
+            if failed.is_none() {
+                return;
+            }
+        }
+        panic!("a start makes too many calls");
     }
 
     #[test]

@@ -100,10 +100,10 @@ pub(crate) enum ServerEvent {
 
 impl Servers {
     /// Reads the names of the members that the last run knew.
-    pub(super) fn load_names(&mut self, cx: &mut ClusterContext<'_>) -> &Names {
-        self.saved_names = Names::load(cx);
+    pub(super) fn load_names(&mut self, cx: &mut ClusterContext<'_>) -> Result<&Names, String> {
+        self.saved_names = Names::load(cx)?;
         self.saved_names.members.iter().for_each(|name| cx.nodes.remember(name));
-        &self.saved_names
+        Ok(&self.saved_names)
     }
 
     /// Records a new member of the meta group that has not published its statistics yet.

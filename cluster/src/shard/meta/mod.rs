@@ -228,7 +228,7 @@ impl ClusterState {
     /// anything is written beside the logs.
     pub(super) fn check_identity(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), String> {
         identity::check_system_account(cx)?;
-        self.servers.load_names(cx).check_server_name(cx)
+        self.servers.load_names(cx)?.check_server_name(cx)
     }
 
     /// Reads the files that the last run left beside the logs. Must be called before the meta
