@@ -9,6 +9,7 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{ConsumerConfig, StreamSource};
 use crate::store::source_positions::SourcePosition;
 use crate::stream::message::SubscriptionId;
+use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -124,6 +125,9 @@ pub(super) struct Link {
     pub(super) is_position_lost: bool,
     /// The search for the position has failed, and must be repeated before the origin is asked.
     pub(super) is_position_unread: bool,
+    /// The time of the origin's restore, and where the search for a later message of this source
+    /// goes on. The sequence is zero once the search has ended.
+    pub(super) search: Option<(Timestamp, StreamSequence)>,
     /// The origin's sequence at the last stall, and the silence that is tolerated since; see
     /// [`STALLED_AGAIN_AFTER`].
     stall: Option<(u64, Duration)>,
@@ -171,6 +175,7 @@ impl Link {
             resumed_time: Timestamp::ZERO,
             is_position_lost: false,
             is_position_unread: false,
+            search: None,
             stall: None,
             silent: None,
             unanswered: None,
@@ -233,6 +238,7 @@ impl Link {
         self.taken = position.sequence;
         self.next_sequence = position.sequence.saturating_add(1);
         self.resumed_time = position.stored;
+        self.search = None;
         self.identity = position.identity;
         self.is_position_lost = false;
     }

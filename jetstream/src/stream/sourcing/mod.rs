@@ -264,6 +264,9 @@ impl Stream {
                     self.recover_positions(vec![number]);
                     self.retry(number, now);
                 }
+                Phase::Waiting { .. } if link.search.is_some_and(|(_, next)| !next.is_zero()) => {
+                    self.continue_search(number, now);
+                }
                 Phase::Waiting { .. } => self.ask(number, now),
                 Phase::Asking { until, .. } if now < until => self.repeat_request(number, now),
                 Phase::Asking { requested: Some(_), .. } => self.ask(number, now),

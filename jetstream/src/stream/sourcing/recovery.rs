@@ -8,9 +8,15 @@ use crate::headers;
 use crate::store::Lookup;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
+use crate::store::read_budget::{ALLOWANCE, quickly};
 use crate::stream::Stream;
+use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
+use std::task::Poll;
 use sublist::transform::transform_untokenize;
+
+/// The most messages that one call of [`has_sourced_since`] looks at.
+pub(super) const MAX_SEARCHED_PER_TURN: usize = 1_024;
 
 /// The subjects under which messages of a source may be stored.
 fn stored_subjects(source: &StreamSource) -> Vec<Vec<u8>> {
@@ -52,39 +58,57 @@ fn is_of_link(from: &StoredFrom, link: &Link) -> bool {
 }
 
 /// Whether the stream's creation or a stored message proves that the source of link `number` has
-/// reached its position at `time` or later.
+/// reached its position at `time` or later. Searches backwards from `next`, which it moves, and is
+/// pending after a turn's work or one slow read.
 pub(super) fn has_sourced_since(
     stream: &mut Stream,
     number: usize,
     time: Timestamp,
-) -> StoreResult<bool> {
+    next: &mut StreamSequence,
+) -> StoreResult<Poll<bool>> {
     // A restored stream may be younger than its positions.
     let state = stream.store.fast_state();
     let is_restored = stream.restore_point().is_some()
         || (state.messages > 0 && stream.is_from_backup(state.first_time));
     if !is_restored && stream.created() > time {
-        return Ok(true);
+        return Ok(Poll::Ready(true));
     }
 
-    let Some(link) = stream.sourcing.link(number) else { return Ok(false) };
+    let link = stream.sourcing.link(number).filter(|_| !next.is_zero());
+    let Some(link) = link else { return Ok(Poll::Ready(false)) };
     let known = stream.store.source_positions();
-    let filter = stream.filter_for(&[number]);
-    let mut next = stream.last_sequence;
-    while !next.is_zero()
-        && let Lookup::Found(message) = stream.store.load_previous(&filter, next)?
-        && message.timestamp() >= time
-    {
-        next = message.sequence().previous();
-        let value = headers::value(message.header(), headers::STREAM_SOURCE);
-        let Some((mut from, _)) = value.and_then(read_source_header) else { continue };
-        if let StoredFrom::Source(name) = &mut from {
-            *name = known.full_name(name);
+    let mut filter = stream.filter_for(&[number]);
+    let mut allowance = ALLOWANCE;
+    for _ in 0..MAX_SEARCHED_PER_TURN {
+        let start = *next;
+        let quick =
+            quickly(&mut *stream.store, &mut allowance, |it| it.load_previous(&filter, start));
+        let is_slow = quick.is_none();
+        if is_slow && !filter.is_all() {
+            // With a filter, one lookup may load any number of blocks.
+            filter = SubjectFilter::All;
+            continue;
         }
-        if is_of_link(&from, link) {
-            return Ok(true);
+        let found = quick.unwrap_or_else(|| stream.store.load_previous(&filter, start))?.found();
+        let Some(message) = found.filter(|it| it.timestamp() >= time) else {
+            return Ok(Poll::Ready(false));
+        };
+        *next = message.sequence().previous();
+
+        let value = headers::value(message.header(), headers::STREAM_SOURCE);
+        if let Some((mut from, _)) = value.and_then(read_source_header) {
+            if let StoredFrom::Source(name) = &mut from {
+                *name = known.full_name(name);
+            }
+            if is_of_link(&from, link) {
+                return Ok(Poll::Ready(true));
+            }
+        }
+        if is_slow {
+            break;
         }
     }
-    Ok(false)
+    Ok(Poll::Pending)
 }
 
 impl Stream {

@@ -4,7 +4,7 @@
 //! sequences to other messages. It says so in its replies to mirrors and sources. A source then
 //! resumes at that sequence at the latest; a mirror that is past it reports an error.
 
-use super::link::Link;
+use super::link::{Link, Phase};
 use super::recovery::has_sourced_since;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
@@ -17,6 +17,11 @@ use crate::stream::Stream;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::task::Poll;
+use std::time::Duration;
+
+/// The time between two steps of a search, in which the shard serves others.
+const SEARCH_PAUSE: Duration = Duration::from_millis(1);
 
 /// Up to where a restored stream equals the one that its backup was taken of.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -113,7 +118,8 @@ impl Stream {
         header
     }
 
-    /// Moves a source to its place in a restored origin. Returns whether it has moved.
+    /// Moves a source to its place in a restored origin. Returns whether it has to ask again,
+    /// because it has moved or still searches for that place.
     pub(super) fn resume_restored(&mut self, number: usize, point: &RestorePoint) -> bool {
         let Some(link) = self.sourcing.link(number) else { return false };
         let Some(sequence) = point.resumption(link) else { return false };
@@ -121,19 +127,15 @@ impl Stream {
         // Positions from a Go server, version 0.1 or a RAFT snapshot have no time.
         let is_undated =
             link.former.is_none() && link.taken_time.is_none() && link.resumed_time.is_zero();
-        let is_later =
-            if is_undated { has_sourced_since(self, number, point.time) } else { Ok(false) };
-        let is_later = is_later.unwrap_or_else(|error| {
-            let label = format!("'{} > {}'", self.context.account, self.config.name);
-            self.warn(format!("Stream {label} may repeat messages of a restored source: {error}"));
-            false
-        });
+        if is_undated {
+            match self.date_position(number, point.time) {
+                Poll::Pending => return true,
+                Poll::Ready(true) => return false,
+                Poll::Ready(false) => {}
+            }
+        }
 
         let Some(link) = self.sourcing.link_mut(number) else { return false };
-        if is_later {
-            link.resumed_time = point.time;
-            return false;
-        }
         let identity = link.identity.clone();
         link.resume_after(SourcePosition { sequence, identity, stored: Timestamp::ZERO });
 
@@ -143,6 +145,38 @@ impl Stream {
             self.context.account, self.config.name
         ));
         true
+    }
+
+    /// Does a step of a waiting link's search. The link asks its origin again when that has ended.
+    pub(super) fn continue_search(&mut self, number: usize, now: Timestamp) {
+        let Some((time, _)) = self.sourcing.link(number).and_then(|it| it.search) else { return };
+        if self.date_position(number, time).is_ready() {
+            self.retry(number, now);
+        } else if let Some(link) = self.sourcing.link_mut(number)
+            && let Phase::Waiting { until, .. } = &mut link.phase
+        {
+            *until = now.saturating_add(SEARCH_PAUSE);
+        }
+    }
+
+    /// Finds out, a step in each call, whether a source has reached its position since `time`.
+    fn date_position(&mut self, number: usize, time: Timestamp) -> Poll<bool> {
+        let search = self.sourcing.link(number).and_then(|link| link.search);
+        let mut next = search.filter(|it| it.0 == time).map_or(self.last_sequence, |it| it.1);
+        let is_later = has_sourced_since(self, number, time, &mut next).unwrap_or_else(|error| {
+            let label = format!("'{} > {}'", self.context.account, self.config.name);
+            self.warn(format!("Stream {label} may repeat messages of a restored source: {error}"));
+            Poll::Ready(false)
+        });
+
+        if let Some(link) = self.sourcing.link_mut(number) {
+            let next = if is_later.is_ready() { StreamSequence::ZERO } else { next };
+            link.search = Some((time, next));
+            if is_later == Poll::Ready(true) {
+                link.resumed_time = time;
+            }
+        }
+        is_later
     }
 
     /// The error for a mirror that holds messages which its restored origin has lost.

@@ -218,7 +218,7 @@ impl Stream {
         }
         link.identity = String::from_utf8_lossy(identity).into_owned();
 
-        let (has_moved, divergence) = match (link.kind, RestorePoint::of_header(header)) {
+        let (asks_again, divergence) = match (link.kind, RestorePoint::of_header(header)) {
             (_, None) => (false, Ok(None)),
             (Kind::Source, Some(point)) => (self.resume_restored(number, &point), Ok(None)),
             (Kind::Mirror, Some(point)) => (false, self.divergence(&point)),
@@ -233,7 +233,7 @@ impl Stream {
         let had_diverged = std::mem::replace(&mut link.divergence, divergence.clone()).is_some();
         let origin = crate::quote::quote(&link.source.name);
         let stream = format!("'{} > {}'", self.context.account, self.config.name);
-        if has_moved {
+        if asks_again {
             self.retry(number, now);
         } else if let Some(error) = divergence.filter(|_| !had_diverged) {
             self.warn(format!("JetStream stream {stream} differs from {origin}: {error}"));
@@ -242,7 +242,7 @@ impl Stream {
                 "JetStream source stream {origin} for stream {stream} was recreated, resetting source state"
             ));
         }
-        !has_moved
+        !asks_again
     }
 
     /// Handles a refused request: restarts from the beginning if the origin was recreated, lowers

@@ -939,3 +939,34 @@ fn a_position_without_a_time_goes_back_only_if_it_may_be_from_before_the_restore
         assert_eq!(bench.stream.resume_restored(0, &point), goes_back, "{restored} {is_removed}");
     }
 }
+
+/// One turn read every message that the stream had stored since the restore of an origin.
+#[test]
+fn the_search_for_the_time_of_a_position_takes_turns() {
+    for is_removed in [false, true] {
+        let mut bench = Bench::new(StreamConfig { sources: vec![origin("O")], ..config(&["own"]) });
+        let asked = request(&mut bench);
+        let deliveries = connect(&mut bench, &asked, 0);
+        bench.wait(Duration::from_secs(2));
+        deliver(&mut bench, deliveries, "a", 1, 1, &[]);
+        for _ in 0..=2 * recovery::MAX_SEARCHED_PER_TURN {
+            bench.put("own");
+        }
+        if is_removed {
+            bench.stream.store.remove(sequence(1)).expect("stored");
+        }
+        bench.stream.sourcing.link_mut(0).expect("a source").taken_time = None;
+        let taken = |bench: &Bench| bench.stream.sourcing.link(0).expect("a source").taken;
+
+        let time = START.saturating_add(Duration::from_secs(1));
+        let point = serde_json::json!({ "last_seq": 0, "time": time });
+        let point: RestorePoint = serde_json::from_value(point).expect("a restore point");
+        assert!(bench.stream.resume_restored(0, &point));
+        assert_eq!(taken(&bench), 1);
+
+        bench.stream.retry(0, bench.now);
+        assert_eq!(requests(&mut bench, Duration::from_secs(1)).len(), 1);
+        assert_eq!(bench.stream.resume_restored(0, &point), is_removed);
+        assert_eq!(taken(&bench), u64::from(!is_removed));
+    }
+}
