@@ -20,6 +20,7 @@ mod replies;
 mod subjects;
 
 pub use owned::OwnedMessage;
+pub(crate) use subjects::FORBIDDEN_MARK;
 pub use subjects::{RoutedSubject, ShownSubject};
 
 use crate::core::account::{Account, TrafficBatch};
@@ -110,6 +111,8 @@ pub struct Origin<'a> {
     /// A service import on this server has written its `Nats-Request-Info` header. Otherwise that
     /// header is whatever the publisher made up.
     pub identified: bool,
+    /// If it is a delivery: a leafnode on its way may not publish on the subject that it shows.
+    pub shows_forbidden: bool,
     /// The client that sent it, if any; services of other accounts receive its details.
     pub client: Option<&'a Arc<ClientShared>>,
 }
@@ -129,7 +132,9 @@ impl Origin<'_> {
     /// The origin of a message from another server, which has chosen these queue groups.
     #[inline]
     pub fn link<'a>(kind: Kind, id: u64, queues: &'a [&'a [u8]]) -> Origin<'a> {
-        Origin { kind, queues, ..Origin::client(id, true) }
+        let unmarked = queues.strip_suffix(FORBIDDEN_MARK.as_slice());
+        let queues = unmarked.unwrap_or(queues);
+        Origin { kind, queues, shows_forbidden: unmarked.is_some(), ..Origin::client(id, true) }
     }
 
     /// The origin of a client's message.
@@ -145,6 +150,7 @@ impl Origin<'_> {
             redirected: false,
             mapped: false,
             identified: false,
+            shows_forbidden: false,
             client: None,
         }
     }

@@ -320,6 +320,27 @@ fn a_restricted_leafnode_cannot_publish_by_forging_a_delivery() {
         q< MSG cmd.read 1 %ack 1|x"#);
 }
 
+/// A subscriber of the deliver subject drew the message to a server that knew nothing of the
+/// leafnode's permissions.
+#[test]
+fn a_forged_delivery_is_kept_from_wildcard_subscribers_of_other_servers() {
+    run(r#"start H cluster=C hub account=X{more: [ \
+            { user: l, password: p, permissions: { publish: [cmd.read] } }]}
+        ours H
+        route r H {"lnoc":false}
+        r> RS+ X cmd.read
+        leaf l H {"user":"l","pass":"p"}
+        let ack $JS.ACK.S.C.1.1.1.1.0
+        l> LMSG cmd.read %ack@cmd.delete 1|x
+        r< RMSG X cmd.read + %ack@cmd.delete $FORBIDDEN $FORBIDDEN 1|x
+        client a H/x
+        a> SUB cmd.* 1
+        a> SUB cmd.read 2
+        r> RMSG X cmd.read + %ack@cmd.delete $FORBIDDEN $FORBIDDEN 1|x
+        a< MSG cmd.delete 2 %ack 1|x
+        a="#);
+}
+
 /// The JetStream API and the system account took the subject shown by a delivery for the request,
 /// so any leafnode could ask about other accounts.
 #[test]

@@ -255,6 +255,8 @@ impl Fanout {
             is_stored,
         };
 
+        // In the exporter's account, `expects_delivery` judges the shown subject.
+        let origin = &Origin { shows_forbidden: false, ..*origin };
         let reply = expected.as_deref().unwrap_or(message.reply);
         let any = match info {
             Some(info) => {

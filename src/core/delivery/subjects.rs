@@ -17,6 +17,11 @@ use std::sync::Arc;
 /// What the reply subject of a delivery begins with.
 pub(super) const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
+/// Ends the queue groups of a delivery on a link if it [shows a forbidden
+/// subject](super::Origin::shows_forbidden). Other kinds of server ignore groups that they lack. A
+/// real group is named only once, so no subscriber can cause the mark.
+pub(crate) const FORBIDDEN_MARK: [&[u8]; 2] = [b"$FORBIDDEN", b"$FORBIDDEN"];
+
 /// The subject that subscriptions match, and that permissions and imports have checked.
 #[derive(Clone, Copy, Debug)]
 pub struct RoutedSubject<'a>(pub &'a [u8]);

@@ -180,6 +180,8 @@ impl LinkInput for Leaf {
             client: Some(&self.shared),
             ..Origin::link(Kind::Leaf, state.id, &queues)
         };
+        origin.shows_forbidden |=
+            shown.is_some() && !established.rules.taken.allow_message(subject);
         let mut message = if is_mapped { received.routed_to(&mapped) } else { received };
         if !established.trust.allows(server.core(), &established.link, &message) {
             // The link stays: a wildcard subscription here draws the peer's own RAFT messages.
@@ -234,7 +236,7 @@ impl LinkInput for Leaf {
             }
         }
 
-        if shown.is_some() && !established.rules.taken.allow_message(subject) {
+        if origin.shows_forbidden && shown.is_some() {
             fanout.deliver_with_forbidden_subject(io.stager, account, &origin, &message, share);
         } else if may_be_traced(&message) {
             // The peer's publish permissions apply to the trace destination.
