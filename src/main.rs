@@ -56,7 +56,10 @@ fn main() -> ExitCode {
 
 fn finish(exit: &Exit) -> ExitCode {
     // Nobody is left to be told of a closed stream.
-    let _ = std::io::stderr().write_all(exit.stderr.as_bytes());
+    if !exit.stderr.is_empty() {
+        // Even an empty write would wait for a log line that blocks.
+        let _ = std::io::stderr().write_all(exit.stderr.as_bytes());
+    }
     let _ = std::io::stdout().write_all(exit.stdout.as_bytes());
     ExitCode::from(exit.code)
 }

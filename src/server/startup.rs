@@ -106,7 +106,14 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
 
     let log = Arc::new(Logger::new());
     panic::exit_on_panic(log.clone());
+    log.start_thread().map_err(|e| Exit::failure(&e.to_string()))?;
+    let outcome = serve(options, launch, log.clone());
+    log.flush();
+    outcome
+}
 
+/// The part of [`run`] that has a log.
+fn serve(options: Options, launch: Launch, log: Arc<Logger>) -> Result<(), Exit> {
     let target = Arc::new(Mutex::new(SignalReceiver::default()));
     let signals = {
         let log = log.clone();

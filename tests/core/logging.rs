@@ -499,3 +499,29 @@ fn a_quoted_text_neither_fills_the_log_nor_forges_a_line() {
     log_warn!(logger, "bad name: a\n[INF] Server Exiting..");
     assert_eq!(out.take(), "[WRN] bad name: a\n\t[INF] Server Exiting..\n");
 }
+
+/// A full pipe stopped every thread that logged, and with a shard all its streams.
+#[test]
+fn a_destination_that_blocks_costs_lines_and_stops_nobody() {
+    const LINES: usize = 1_000;
+    let (logger, out) = captured();
+    logger.start_thread().expect("a thread");
+    let blocked = out.0.lock();
+    for _ in 0..LINES {
+        log_notice!(logger, "{}", "x".repeat(8_000));
+    }
+    drop(blocked);
+
+    let (mut written, mut dropped) = (0_usize, 0_usize);
+    support::wait_until("every line is written or counted", || {
+        logger.flush();
+        for line in out.take().lines() {
+            match line.strip_prefix("[WRN] Dropped ").and_then(|rest| rest.split_once(' ')) {
+                Some((count, _)) => dropped += count.parse::<usize>().expect("a number"),
+                None => written += 1,
+            }
+        }
+        (written + dropped == LINES).then_some(())
+    });
+    assert!(written > 0 && dropped > written, "{written} written, {dropped} dropped");
+}

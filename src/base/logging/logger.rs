@@ -9,6 +9,7 @@ use std::fmt;
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime};
 
 use parking_lot::Mutex;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 use super::file::{RotatingFile, open_on_disk};
 use super::label::ConnectionLabel;
 use super::line::{About, Level, LineFormat, confined};
+use super::queue::LineQueue;
 use super::rate_limit::StatementLimiter;
 use super::syslog::{Syslog, tag_of};
 use crate::base::process::errno::PathError;
@@ -69,11 +71,27 @@ enum Sink {
     Syslog(Syslog),
 }
 
+/// A sink with its buffer. Its lock is held during a write, however long that blocks.
+struct Output {
+    sink: Sink,
+    line: Vec<u8>,
+}
+
 #[derive(Default)]
 struct LogDestination {
-    sink: Option<Sink>,
+    output: Option<Arc<Mutex<Output>>>,
     options: LogOptions,
-    line: Vec<u8>,
+}
+
+/// A line that waits for the thread `log`, with the destination that was in force for it.
+struct QueuedLine {
+    output: Arc<Mutex<Output>>,
+    level: Level,
+    time: SystemTime,
+    cid: Option<u64>,
+    /// The account, user, subject and stream of its [`About`].
+    names: [String; 4],
+    message: Vec<u8>,
 }
 
 /// A destination that has been opened and not been installed yet.
@@ -90,6 +108,8 @@ pub struct Logger {
     trace_verbose: AtomicBool,
     limiter: StatementLimiter,
     destination: Mutex<LogDestination>,
+    /// Set once the thread `log` runs.
+    queue: OnceLock<Arc<LineQueue<QueuedLine>>>,
     /// Replaces every configured destination.
     custom: Option<LogSink>,
 }
@@ -122,8 +142,28 @@ impl Logger {
     pub fn to_writer(out: Box<dyn Write + Send>) -> Self {
         let logger = Self::new();
         let format = LineFormat::new(None, false, false, false);
-        logger.destination.lock().sink = Some(Sink::Stream { format, out });
+        logger.destination.lock().output = Some(Output::shared(Sink::Stream { format, out }));
         logger
+    }
+
+    /// Leaves all further writes to a thread that runs until the process ends. Call this once, and
+    /// [`Logger::flush`] before that end.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn start_thread(&self) -> std::io::Result<()> {
+        let queue = Arc::new(LineQueue::new());
+        let lines = Arc::clone(&queue);
+        std::thread::Builder::new().name("log".to_owned()).spawn(move || write_lines(&lines))?;
+        self.queue.get_or_init(|| queue);
+        Ok(())
+    }
+
+    /// Waits until all lines so far are written, or for two seconds if the destination blocks.
+    pub fn flush(&self) {
+        if let Some(queue) = self.queue.get() {
+            queue.flush();
+        }
     }
 
     /// Opens the destination the options ask for and replaces the present one by it; also used
@@ -142,6 +182,8 @@ impl Logger {
     /// # Errors
     /// When it cannot be opened.
     pub fn open(&self, options: &LogOptions) -> Result<OpenedLog, LogError> {
+        // A queued line may rotate the file that is about to be opened.
+        self.flush();
         let sink = if self.custom.is_some() { None } else { open_sink(options)? };
         Ok(OpenedLog { sink, options: options.clone() })
     }
@@ -161,7 +203,7 @@ impl Logger {
             if with_levels {
                 self.set_levels(options.debug, options.trace, options.trace_verbose);
             }
-            destination.sink = sink;
+            destination.output = sink.map(Output::shared);
             destination.options = options.clone();
         }
         if over_limit {
@@ -178,7 +220,7 @@ impl Logger {
     pub fn reopen(&self) -> Result<(), LogError> {
         let options = {
             let destination = self.destination.lock();
-            if destination.sink.is_none() {
+            if destination.output.is_none() {
                 // There is nowhere to say that the request was ignored.
                 return Ok(());
             }
@@ -188,6 +230,7 @@ impl Logger {
             log_notice!(self, "File log re-open ignored, not a file logger");
             return Ok(());
         }
+        self.flush();
         // The switches may have been set apart from the options since, so they are left alone.
         self.install(open_sink(&options)?, &options, false);
         log_notice!(self, "File log re-opened");
@@ -328,30 +371,64 @@ impl Logger {
             return sink(level, &String::from_utf8_lossy(message));
         }
 
-        let now = SystemTime::now();
-        let mut destination = self.destination.lock();
-        // Another destination with other switches may have come while the line was rendered.
-        if !self.is_wanted(level, verbose) {
+        let time = SystemTime::now();
+        let output = {
+            let destination = self.destination.lock();
+            // Another destination with other switches may have come while the line was rendered.
+            destination.output.clone().filter(|_| self.is_wanted(level, verbose))
+        };
+        let Some(output) = output else { return };
+        let Some(queue) = self.queue.get() else {
+            output.lock().write(level, time, about, message);
             return;
-        }
+        };
 
-        let LogDestination { sink, line, .. } = &mut *destination;
-        line.clear();
+        let About { cid, account, user, subject, stream } = *about;
+        let names = [account, user, subject, stream].map(str::to_owned);
+        let text_bytes = message.len() + names.iter().map(String::len).sum::<usize>();
+        let line = QueuedLine { output, level, time, cid, names, message: message.to_vec() };
+        queue.push(line, size_of::<QueuedLine>() + text_bytes);
+    }
+}
+
+impl Output {
+    fn shared(sink: Sink) -> Arc<Mutex<Output>> {
+        Arc::new(Mutex::new(Output { sink, line: Vec::new() }))
+    }
+
+    fn write(&mut self, level: Level, now: SystemTime, about: &About<'_>, message: &[u8]) {
+        let Output { sink, line } = self;
         match sink {
-            None => {}
-            Some(Sink::Syslog(syslog)) => syslog.send(level, now, message),
-            Some(Sink::Stream { format, out }) => {
+            Sink::Syslog(syslog) => syslog.send(level, now, message),
+            Sink::Stream { format, out } => {
                 format.line(line, level, now, about, message);
                 // A closed stderr is no reason to stop serving.
                 let _ = out.write_all(line);
             }
-            Some(Sink::File { format, file }) => {
+            Sink::File { format, file } => {
                 format.line(line, level, now, about, message);
                 file.write(line, format, now);
             }
         }
         line.clear();
         line.shrink_to(MAX_KEPT_BUFFER);
+    }
+}
+
+/// The thread `log`.
+fn write_lines(queue: &LineQueue<QueuedLine>) {
+    loop {
+        let (lines, dropped) = queue.next_batch();
+        for line in &lines {
+            let [account, user, subject, stream] = &line.names;
+            let about = About { cid: line.cid, account, user, subject, stream };
+            line.output.lock().write(line.level, line.time, &about, &line.message);
+        }
+
+        if let Some(last) = lines.last().filter(|_| dropped > 0) {
+            let text = format!("Dropped {dropped} log lines: the log's destination is too slow");
+            last.output.lock().write(Level::Warn, last.time, &About::default(), text.as_bytes());
+        }
     }
 }
 

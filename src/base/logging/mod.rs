@@ -2,11 +2,12 @@
 //!
 //! A [`Logger`] is a value shared as `Arc<Logger>` by every thread; there is no global one.
 //! A line is formatted by the calling thread, then prefixed and written with one `write(2)`
-//! under the sink's lock. Errors of a destination never reach the caller: a log that cannot be
-//! written must not stop a server that can still serve.
+//! by the thread `log`, or by the caller if there is none. Errors of a destination never reach the
+//! caller: a log that cannot be written must not stop a server that can still serve.
 //!
 //! * `macros`: `log_notice!` and its like, with which lines are written;
 //! * [`logger`]: the shared handle, level switches, configuration and re-opening;
+//! * `queue`: the lines that wait for that thread;
 //! * [`line`](mod@line): the text of a line;
 //! * [`file`](mod@file): the rotating file;
 //! * [`syslog`]: local and remote syslog;
@@ -21,6 +22,7 @@ pub(crate) mod file;
 pub(crate) mod label;
 pub(crate) mod line;
 pub(crate) mod logger;
+mod queue;
 pub mod rate_limit;
 pub(crate) mod syslog;
 pub(crate) mod trace;

@@ -18,6 +18,8 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) fn exit_on_panic(log: Arc<Logger>) {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        // Standard error may block.
+        let _ = std::thread::Builder::new().spawn(exit_later);
         report(panic);
         let thread = std::thread::current();
         let text =
@@ -28,11 +30,17 @@ pub(crate) fn exit_on_panic(log: Arc<Logger>) {
         // report.
         let _ = std::thread::Builder::new().spawn(move || {
             log_fatal!(log, "{text}");
+            log.flush();
             done.send(())
         });
         let _ = logged.recv_timeout(LOG_TIMEOUT);
         std::process::exit(EXIT_STATUS);
     }));
+}
+
+fn exit_later() {
+    std::thread::sleep(2 * LOG_TIMEOUT);
+    std::process::exit(EXIT_STATUS);
 }
 
 #[cfg(test)]
