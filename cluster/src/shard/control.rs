@@ -8,7 +8,7 @@ use super::assets::{consumer_barrier, migration, restore, watchers};
 use super::meta::broken_routes;
 use super::meta::membership::{IMPAIRED_SUBJECT, REFILLING_SUBJECT, UNWRITABLE_SUBJECT};
 use super::meta::results::Report;
-use super::meta::{legacy_leaders, move_queue};
+use super::meta::{directories, legacy_leaders, move_queue};
 use super::monitor::usage;
 use super::replica::stream_drains;
 use super::{ClusterContext, ClusterState};
@@ -91,6 +91,8 @@ impl ClusterState {
             router.passed(&copy, &mut handlers, cx);
         } else if subject.starts_with(stream_drains::PREFIX) {
             stream_drains::peer_replied(subject, cx);
+        } else if subject == directories::SUBJECT {
+            self.directory_notice(payload, cx);
         } else if subject == broken_routes::SUBJECT {
             self.servers.broken_routes_mut().received(payload, cx);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
@@ -162,6 +164,7 @@ impl ClusterState {
             REFILLING_SUBJECT.to_owned(),
             UNWRITABLE_SUBJECT.to_owned(),
             broken_routes::SUBJECT.to_owned(),
+            directories::SUBJECT.to_owned(),
             interest_barrier::subject(cx.own),
             passed_requests::subjects(cx.own),
         ];

@@ -6,6 +6,7 @@
 //! belongs to whoever starts on it.
 
 use super::NAME;
+use super::directories::Directories;
 use crate::raft::storage::LOGS_DIR;
 use crate::shard::ClusterContext;
 use crate::shard::assets::orphans::all_stored_streams;
@@ -25,6 +26,8 @@ pub(super) struct Names {
     /// The members that have run at the same time as this server, and so have other directories.
     /// A former name of this server is not among them.
     others: Vec<String>,
+    #[serde(default)]
+    pub directories: Directories,
 }
 
 impl Names {
@@ -53,8 +56,9 @@ impl Names {
     }
 
     /// The record that follows this one.
-    pub(super) fn updated(&self, cx: &ClusterContext<'_>) -> Names {
-        let mut next = Names { own: cx.settings.server_name.clone(), ..Names::default() };
+    pub(super) fn updated(&self, directories: Directories, cx: &ClusterContext<'_>) -> Names {
+        let mut next =
+            Names { own: cx.settings.server_name.clone(), directories, ..Names::default() };
         for node in cx.meta_members().iter().filter_map(|peer| cx.nodes.get(*peer)) {
             next.members.push(node.name.clone());
             if node.name != next.own && (node.online || self.others.contains(&node.name)) {

@@ -4,6 +4,7 @@
 //! offline from the next tick on.
 
 use super::broken_routes::BrokenRoutes;
+use super::directories::DirectoryCheck;
 use super::identity::Names;
 use super::lost_watchers::LostWatchers;
 use crate::meta::nodes::{Node, Nodes, peer_id};
@@ -50,6 +51,7 @@ pub(crate) struct Servers {
     /// The content of `names_file`.
     saved_names: Names,
     names_file: Hint,
+    directories: DirectoryCheck,
     not_extended_file: Hint,
     broken_routes: BrokenRoutes,
     lost_watchers: LostWatchers,
@@ -103,7 +105,12 @@ impl Servers {
     pub(super) fn load_names(&mut self, cx: &mut ClusterContext<'_>) -> Result<&Names, String> {
         self.saved_names = Names::load(cx)?;
         self.saved_names.members.iter().for_each(|name| cx.nodes.remember(name));
+        self.directories = DirectoryCheck::new(self.saved_names.directories.clone(), cx);
         Ok(&self.saved_names)
+    }
+
+    pub(super) fn directories_mut(&mut self) -> &mut DirectoryCheck {
+        &mut self.directories
     }
 
     /// Records a new member of the meta group that has not published its statistics yet.
@@ -158,6 +165,8 @@ impl Servers {
         }
 
         if has_started {
+            // Its reply should come before its votes.
+            self.directories.tick(cx);
             self.connected.remove(&peer);
             self.inquire_until = time + INQUIRE_FOR;
             cx.with_raft(cx.meta.id(), |raft, time, effects| {
@@ -186,6 +195,7 @@ impl Servers {
         self.check_presence(cx);
         self.broken_routes.tick(cx);
         self.lost_watchers.tick(cx);
+        self.directories.tick(cx);
 
         leave_out_servers_without_jetstream(cx);
         self.save_names(cx);
@@ -224,7 +234,7 @@ impl Servers {
     }
 
     fn save_names(&mut self, cx: &mut ClusterContext<'_>) {
-        let names = self.saved_names.updated(cx);
+        let names = self.saved_names.updated(self.directories.known().clone(), cx);
         if cx.meta.leader().is_some() && names != self.saved_names {
             let path = Names::path(cx);
             let content = json!(names).to_string();

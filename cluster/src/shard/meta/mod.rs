@@ -10,6 +10,7 @@
 //! Invariant: the stream shards get the changes of the assignments in the order of the log.
 
 pub(crate) mod broken_routes;
+pub(crate) mod directories;
 pub(crate) mod foreign_cluster;
 mod identity;
 pub(crate) mod leader_queue;
@@ -283,6 +284,21 @@ impl ClusterState {
             }
             None => {}
         }
+    }
+
+    /// Handles what another server says about [`directories`].
+    pub(super) fn directory_notice(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) {
+        if !self.servers.directories_mut().received(payload, cx) {
+            return;
+        }
+        let reason = "the store directory is an old copy: this server has run on another one since";
+        let text = format!(
+            "JetStream being DISABLED, {reason}. Start it on that one, or on an empty one. To use \
+             this one and risk acknowledged messages, delete {}",
+            identity::Names::path(cx).display(),
+        );
+        cx.out.log(Level::Error, &text);
+        self.disable(reason.to_owned(), Files::Keep, cx);
     }
 
     /// Handles a new member of the meta group, which may take the missing replicas of streams.

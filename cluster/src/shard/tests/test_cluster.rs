@@ -557,8 +557,13 @@ impl TestCluster {
 
     /// Ends a server, and gives it an empty disk.
     pub(crate) fn wipe(&mut self, server: usize) {
+        self.swap_disk(server, SimDisk::new(self.starts));
+    }
+
+    /// Ends a server, and gives it another disk. Returns the former one.
+    pub(crate) fn swap_disk(&mut self, server: usize, disk: SimDisk) -> SimDisk {
         self.kill(server, false);
-        self.disks[server] = SimDisk::new(self.starts);
+        std::mem::replace(&mut self.disks[server], disk)
     }
 
     pub(crate) fn servers(&self) -> usize {

@@ -1,0 +1,174 @@
+//! Notices a server that returns to a store directory after it has run on another one, as when a
+//! volume is mounted late. Its logs look sound, but lack what it has confirmed in between.
+//!
+//! Only its peers can know that. So each directory has an id, which they remember, and a server
+//! that starts asks them about its own. Nothing waits for a reply, since those who know may be
+//! down (docs/internals/decisions.md).
+//!
+//! Invariant: a server is refused only while it starts, and replaces a directory only after that. A
+//! second server of its name has given up by then.
+
+use crate::meta::nodes::peer_id;
+use crate::raft::Time;
+use crate::shard::ClusterContext;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::BTreeMap;
+
+/// The subject of a [`Notice`]. Go servers do not subscribe.
+pub(crate) const SUBJECT: &str = "$JSC.DIRECTORY";
+/// How long a server goes on asking once it has a meta leader.
+const ASK_FOR: Time = Time::from_secs(1);
+/// One announcement answers all questions of this time.
+const ANNOUNCE_AFTER: Time = Time::from_secs(1);
+/// The directories that are remembered of each server. One without a volume has a new one at every
+/// start.
+const MAX_REMEMBERED: usize = 16;
+
+/// When a directory was first used, in nanoseconds. Ids are never ordered, so clocks may be wrong.
+type DirectoryId = i64;
+
+/// What a directory records of itself and of the others.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Directories {
+    own: Option<DirectoryId>,
+    /// By server name. The last one is in use, and has replaced the others.
+    others: BTreeMap<String, Vec<DirectoryId>>,
+}
+
+/// A statement about a directory of the named server.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Notice {
+    Starts(String, DirectoryId),
+    Runs(String, DirectoryId),
+    Replaced(String, DirectoryId),
+}
+
+/// This server's part in the exchange.
+#[derive(Default)]
+pub(super) struct DirectoryCheck {
+    known: Directories,
+    /// The end of [`ASK_FOR`].
+    asks_until: Option<Time>,
+    announce_at: Option<Time>,
+}
+
+impl DirectoryCheck {
+    pub(super) fn new(mut known: Directories, cx: &ClusterContext<'_>) -> DirectoryCheck {
+        known.own = known.own.or(Some(cx.now.nanos()));
+        known.others.retain(|name, _| cx.nodes.get(peer_id(name)).is_some());
+        DirectoryCheck { known, asks_until: None, announce_at: Some(Time::ZERO) }
+    }
+
+    /// What the directory has to record.
+    pub(super) fn known(&self) -> &Directories {
+        &self.known
+    }
+
+    /// Asks the other servers while this one starts, and later announces its directory if due.
+    pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        let Some(own) = self.known.own.filter(|_| !cx.shards.is_disabled()) else { return };
+        if self.asks_until.is_none() && cx.meta.leader().is_some() {
+            self.asks_until = Some(cx.time + ASK_FOR);
+        }
+
+        if self.is_starting(cx.time) {
+            Notice::Starts(cx.settings.server_name.clone(), own).send(cx);
+        } else if self.announce_at.take_if(|at| *at <= cx.time).is_some() {
+            Notice::Runs(cx.settings.server_name.clone(), own).send(cx);
+        }
+    }
+
+    /// Handles a message on [`SUBJECT`]. Returns whether this server has to give up.
+    pub(super) fn received(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) -> bool {
+        let Ok(notice) = serde_json::from_slice::<Notice>(payload) else { return false };
+        match notice {
+            Notice::Starts(name, id) if name != cx.settings.server_name => {
+                self.announce_at = self.announce_at.or(Some(cx.time + ANNOUNCE_AFTER));
+                let ids = self.known.others.get(&name).and_then(|ids| ids.split_last());
+                if ids.is_some_and(|(_, replaced)| replaced.contains(&id)) {
+                    Notice::Replaced(name, id).send(cx);
+                }
+            }
+            Notice::Runs(name, id)
+                if name != cx.settings.server_name && cx.nodes.get(peer_id(&name)).is_some() =>
+            {
+                let ids = self.known.others.entry(name).or_default();
+                ids.retain(|other| *other != id);
+                ids.push(id);
+                if ids.len() > MAX_REMEMBERED {
+                    ids.remove(0);
+                }
+            }
+            Notice::Replaced(name, id) if name == cx.settings.server_name => {
+                return self.known.own == Some(id)
+                    && self.is_starting(cx.time)
+                    && !cx.shards.is_disabled();
+            }
+            _ => {}
+        }
+        false
+    }
+
+    fn is_starting(&self, now: Time) -> bool {
+        self.asks_until.is_none_or(|until| now < until)
+    }
+}
+
+impl Notice {
+    fn send(self, cx: &mut ClusterContext<'_>) {
+        cx.out.send_system(SUBJECT, json!(self).to_string().as_bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::inspection::LOGS;
+    use crate::shard::tests::script::numbers;
+    use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::disk::{Disk, SimDisk};
+    use serde_json::json;
+    use std::path::Path;
+
+    /// Server 0 runs on a new disk. Returns its former one too.
+    fn without_volume() -> (TestCluster, SimDisk) {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..5);
+        cluster.seconds(3);
+        cluster.stop(0);
+        cluster.replay_journal(0);
+        let volume = cluster.swap_disk(0, SimDisk::new(7));
+        cluster.start(0);
+        cluster.converge();
+        cluster.seconds(3);
+        (cluster, volume)
+    }
+
+    /// With a server that had missed them, the old volume outvoted acknowledged messages.
+    #[test]
+    fn a_server_gives_up_on_a_directory_that_it_has_replaced() {
+        let (mut cluster, volume) = without_volume();
+        cluster.take_down(1);
+        cluster.fill(5..8);
+        [0, 2].into_iter().for_each(|server| cluster.stop(server));
+        let latest = cluster.swap_disk(0, volume);
+        [1, 0].into_iter().for_each(|server| cluster.start(server));
+        cluster.seconds(15);
+        assert!(cluster.meta_shard(0).disabled_reason().is_some_and(|it| it.contains("old copy")));
+
+        cluster.swap_disk(0, latest);
+        [0, 2].into_iter().for_each(|server| cluster.start(server));
+        assert_eq!(cluster.content("S"), numbers(0..8));
+    }
+
+    #[test]
+    fn a_replaced_directory_is_accepted_without_its_record() {
+        let (mut cluster, volume) = without_volume();
+        volume.remove_file(&Path::new(LOGS).join("members.json")).expect("a record");
+        cluster.swap_disk(0, volume);
+        cluster.start(0);
+        cluster.seconds(5);
+        assert_eq!(cluster.meta_shard(0).disabled_reason(), None);
+    }
+}
