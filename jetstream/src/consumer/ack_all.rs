@@ -26,6 +26,12 @@ impl Acknowledged {
         self.pending.last_key_value().map(|(last, _)| *last)
     }
 
+    /// The highest of the acknowledged sequences, if that was past `max_deliver`.
+    pub(super) fn last_if_exhausted(&self) -> Option<StreamSequence> {
+        let last = self.redelivered.last_key_value().map(|(last, _)| *last);
+        last.filter(|_| last > self.last_pending())
+    }
+
     /// Whether all messages were taken.
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty() && self.redelivered.is_empty()

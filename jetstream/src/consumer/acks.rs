@@ -132,28 +132,7 @@ impl Consumer {
                 self.acknowledge_one(target, sample, turn.now).unwrap_or(consumer)
             }
             AckPolicy::All | AckPolicy::FlowControl => {
-                // What was never delivered cannot be acknowledged, whatever the client says.
-                let delivered = self.progress.delivered();
-                let floor = SequencePair {
-                    consumer: consumer.min(delivered.consumer),
-                    stream: stream.min(delivered.stream),
-                };
-                let current = self.progress.floor;
-                if floor.consumer <= current.consumer || floor.stream <= current.stream {
-                    return true;
-                }
-
-                let floor = self.progress.below_pending(floor);
-                let acknowledged = self.progress.acknowledge_up_to(floor);
-                self.redelivery.keep_from(floor.stream.next());
-                self.record_acked(floor.consumer, floor.stream, turn.now);
-                // The store and the replicas ignore that if the message is not pending for them.
-                if let Some(last) = acknowledged.last_pending().filter(|last| *last < floor.stream)
-                {
-                    self.record_acked(floor.consumer, last, turn.now);
-                }
-                self.release_all(acknowledged);
-                self.ready |= unblocks;
+                self.acknowledge_all(target, turn.now);
                 return true;
             }
         };
@@ -164,6 +143,40 @@ impl Consumer {
         }
         self.ready |= unblocks;
         true
+    }
+
+    /// Takes an acknowledgement that covers all earlier messages.
+    fn acknowledge_all(&mut self, target: AckTarget, now: Timestamp) {
+        // What was never delivered cannot be acknowledged, whatever the client says.
+        let delivered = self.progress.delivered();
+        let mut floor = SequencePair {
+            consumer: target.consumer.min(delivered.consumer),
+            stream: target.stream.min(delivered.stream),
+        };
+        if floor.consumer.is_zero() {
+            return;
+        }
+
+        let current = self.progress.floor;
+        let acknowledged = if floor.consumer > current.consumer && floor.stream > current.stream {
+            self.ready |= self.is_at_max_ack_pending();
+            floor = self.progress.below_pending(floor);
+            self.redelivery.keep_from(floor.stream.next());
+            self.record_acked(floor.consumer, floor.stream, now);
+            self.progress.acknowledge_up_to(floor)
+        } else {
+            // The floor passes messages that reach `max_deliver`, which can be acknowledged late.
+            self.progress.take_exhausted(floor.stream)
+        };
+
+        // The store and the replicas raise their floor only for a message that is pending for them.
+        if let Some(last) = acknowledged.last_pending().filter(|last| *last < floor.stream) {
+            self.record_acked(floor.consumer, last, now);
+        }
+        if let Some(last) = acknowledged.last_if_exhausted() {
+            self.record_acked(floor.consumer, last, now);
+        }
+        self.release_all(acknowledged);
     }
 
     /// Takes one message off what is pending; returns the number of its first delivery.

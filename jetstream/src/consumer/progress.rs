@@ -163,6 +163,14 @@ impl Progress {
         Acknowledged::new(self.pending.take_below(&above), self.redelivered.take_below(&above))
     }
 
+    /// Takes the messages past `max_deliver` up to `last` that precede all pending ones.
+    pub(super) fn take_exhausted(&mut self, last: StreamSequence) -> Acknowledged {
+        let pending =
+            self.pending.first_key_value().map_or(StreamSequence::MAX, |(first, _)| *first);
+        let exhausted = self.redelivered.take_below(&last.next().min(pending));
+        Acknowledged::new(PendingMap::default(), exhausted)
+    }
+
     /// Rolls the state back to `last` after the stream lost its tail.
     pub(super) fn reconcile(&mut self, last: StreamSequence) {
         if self.floor.stream > last {

@@ -98,10 +98,10 @@ pub(super) struct CommittedState {
     pub(super) encoded: Option<EncodedState>,
 }
 
-/// Whether an acknowledgement of all messages up to `last` covers too many for one turn.
-fn has_many(state: &ConsumerState, last: StreamSequence) -> bool {
-    state.pending.range(..=last).nth(MAX_CHECKED_PER_TURN).is_some()
-        || state.redelivered.range(..=last).nth(MAX_CHECKED_PER_TURN).is_some()
+/// Whether an acknowledgement of all messages `below` a sequence covers too many for one turn.
+fn has_many(state: &ConsumerState, below: StreamSequence) -> bool {
+    state.pending.range(..below).nth(MAX_CHECKED_PER_TURN).is_some()
+        || state.redelivered.range(..below).nth(MAX_CHECKED_PER_TURN).is_some()
 }
 
 impl Consumer {
@@ -177,9 +177,9 @@ impl Consumer {
 
     fn propose_drop(&mut self, stream: StreamSequence, consumer: ConsumerSequence) {
         // With the other policies an acknowledgement covers all earlier messages.
-        if self.config().ack_policy == AckPolicy::Explicit
-            || self.progress.pending.first_key_value().is_none_or(|(first, _)| stream < *first)
-        {
+        let is_first = self.progress.pending.range(..=stream).next().is_none()
+            && self.progress.redelivered.range(..stream).next().is_none();
+        if is_first || self.config().ack_policy == AckPolicy::Explicit {
             self.propose(ConsumerOp::Acked { consumer, stream });
         } else {
             self.propose(ConsumerOp::Dropped(stream));
@@ -285,7 +285,7 @@ impl Consumer {
         let mut gone = Vec::new();
         match op {
             ConsumerOp::Delivered { stream, .. } if policy == AckPolicy::None => gone.push(*stream),
-            ConsumerOp::Acked { stream, .. } => {
+            ConsumerOp::Acked { consumer, stream } => {
                 if retention != RetentionPolicy::Limits
                     && let Ok(state) = store.state()
                 {
@@ -298,23 +298,29 @@ impl Consumer {
                                 gone.push(*stream);
                             }
                         }
-                        AckPolicy::All | AckPolicy::FlowControl if has_many(state, *stream) => {
-                            let ConsumerState { mut pending, mut redelivered, .. } = state.clone();
-                            let above = stream.next();
-                            let all = Acknowledged::new(
-                                pending.take_below(&above),
-                                redelivered.take_below(&above),
-                            );
-                            self.effects.push_back(ConsumerEffect::AckedMany(Box::new(all)));
-                        }
                         AckPolicy::All | AckPolicy::FlowControl => {
-                            gone.extend(state.pending.range(..=*stream).map(|(stream, _)| *stream));
-                            // Messages past `max_deliver` are no longer pending.
-                            let exhausted =
-                                state.redelivered.range(..=*stream).map(|(stream, _)| *stream);
-                            gone.extend(
-                                exhausted.filter(|stream| !state.pending.contains_key(stream)),
-                            );
+                            let below = state.acked_below(*consumer, *stream);
+                            if has_many(state, below) {
+                                let ConsumerState { mut pending, mut redelivered, .. } =
+                                    state.clone();
+                                let all = Acknowledged::new(
+                                    pending.take_below(&below),
+                                    redelivered.take_below(&below),
+                                );
+                                self.effects.push_back(ConsumerEffect::AckedMany(Box::new(all)));
+                            } else {
+                                gone.extend(state.pending.range(..below).map(|(at, _)| *at));
+                                // Messages past `max_deliver` are no longer pending.
+                                let exhausted = state.redelivered.range(..below).map(|(at, _)| *at);
+                                gone.extend(exhausted.filter(|at| !state.pending.contains_key(at)));
+                            }
+                            // The state forgets the named message even behind a pending one.
+                            if *stream >= below
+                                && state.redelivered.contains_key(stream)
+                                && !state.pending.contains_key(stream)
+                            {
+                                gone.push(*stream);
+                            }
                         }
                     }
                 }

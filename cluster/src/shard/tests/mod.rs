@@ -43,6 +43,7 @@ mod replay;
 mod replication;
 pub(crate) mod requests;
 mod resources;
+mod retention;
 mod same_replies;
 pub(crate) mod scaling;
 mod scenarios;

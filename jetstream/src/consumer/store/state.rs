@@ -162,6 +162,24 @@ impl ConsumerState {
         Ok(true)
     }
 
+    /// The sequence below which an acknowledgement of policy `all` finishes every delivery. One that
+    /// does not raise the floor covers only messages past `max_deliver`.
+    pub(crate) fn acked_below(
+        &self,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+    ) -> StreamSequence {
+        if consumer.is_zero() {
+            // No client has sent this: the server forgets a message that is gone.
+            return StreamSequence::ZERO;
+        }
+        let raises_floor = consumer > self.ack_floor.consumer && self.pending.contains_key(&stream);
+        match self.pending.first_key_value() {
+            Some((first, _)) if !raises_floor => stream.next().min(*first),
+            _ => stream.next(),
+        }
+    }
+
     /// Records an acknowledgement. The flag says whether the state changed, even with an error.
     pub(super) fn update_acks(
         &mut self,
@@ -172,17 +190,20 @@ impl ConsumerState {
         if policy == AckPolicy::None {
             return (false, Err(StoreError::NoAckPolicy));
         }
-        let forgotten = self.redelivered.remove(&stream).is_some();
+        let is_cumulative = matches!(policy, AckPolicy::All | AckPolicy::FlowControl);
+        let mut forgotten = self.redelivered.remove(&stream).is_some();
+        if is_cumulative && !self.redelivered.is_empty() {
+            forgotten |= self.remove_redelivered_below(self.acked_below(consumer, stream));
+        }
         if consumer <= self.ack_floor.consumer {
             return (forgotten, Ok(()));
         }
         let Some(pending) = self.pending.remove(&stream) else {
             return (forgotten, Err(StoreError::MessageNotFound));
         };
-        if matches!(policy, AckPolicy::All | AckPolicy::FlowControl) {
+        if is_cumulative {
             self.ack_floor = SequencePair { consumer, stream };
             self.pending.take_below(&stream.next());
-            self.redelivered.take_below(&stream.next());
         } else {
             self.raise_floor(consumer, stream, pending);
         }

@@ -174,7 +174,9 @@ impl Model {
     /// Acknowledges or terminates a message, and with it those before it where that is so.
     fn settle(&mut self, sequence: u64, payload: &str) {
         let state = self.fixture.consumer.store().state().expect("open");
-        if self.takes_all && !state.pending.contains_key(&sequence.into()) {
+        let is_late = state.pending.keys().all(|pending| pending.get() > sequence)
+            && !self.fixture.consumer.progress.floor.consumer.is_zero();
+        if self.takes_all && !is_late && !state.pending.contains_key(&sequence.into()) {
             // Given up: its delivery, which would have to be named, is not known any more.
             return;
         }

@@ -564,6 +564,18 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "a late acknowledgement covers the messages past `max_deliver` up to it",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("num_redelivered")
+                && !at.is_left_ahead()
+                && cx.previous(at) != at.left.as_ref()
+                && cx.config(at)["ack_policy"] == "all"
+                && cx.config(at)["max_deliver"].as_i64() > Some(0)
+        },
+    },
+    Deliberate {
         sentence: "A source's `seq` includes messages that an interest stream drops",
         effect: Effect::Shows,
         modes: WITH_GO,

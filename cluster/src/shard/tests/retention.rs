@@ -1,0 +1,63 @@
+//! What a work queue or interest stream holds depends only on what its clients did: not on the
+//! number of replicas, and not on elections, restarts or scaling.
+
+use super::script::{SECOND, merged, text};
+use super::test_cluster::TestCluster;
+use serde_json::{Value, json};
+
+/// Checks that `history` leaves the `expected` payloads, and that no review changes that.
+fn check(retention: &str, expected: &[&str], history: impl Fn(&mut TestCluster)) {
+    for replicas in [1, 3] {
+        let config = json!({ "retention": retention, "num_replicas": replicas });
+        let mut cluster = TestCluster::with_stream(config);
+        history(&mut cluster);
+        assert_eq!(cluster.content("S"), expected, "R{replicas}");
+
+        cluster.restart_all(false);
+        assert_eq!(cluster.content("S"), expected, "R{replicas}, replayed");
+        cluster.compact_logs();
+        cluster.restart_all(false);
+        assert_eq!(cluster.content("S"), expected, "R{replicas}, from snapshots");
+        cluster.edit("S", json!({ "num_replicas": 4 - replicas }));
+        assert_eq!(cluster.content("S"), expected, "R{replicas}, scaled");
+    }
+}
+
+/// Creates or updates the consumer `c`, which delivers each message once.
+fn add_impatient(cluster: &mut TestCluster, config: Value) {
+    cluster.add_consumer(merged(json!({ "max_deliver": 1, "ack_wait": 5 * SECOND }), config));
+}
+
+/// Lets the messages "0" to "2" reach `max_deliver`, and returns their ack subjects.
+fn exhaust(cluster: &mut TestCluster, config: Value) -> Vec<String> {
+    add_impatient(cluster, config);
+    cluster.fill(0..3);
+    let acks = cluster.fetch("c", 3).iter().map(|message| text(&message.reply)).collect();
+    cluster.seconds(6);
+    acks
+}
+
+#[test]
+fn a_late_acknowledgement_of_all_removes_the_exhausted_messages_up_to_it() {
+    for restarts in [false, true] {
+        check("interest", &["2"], |cluster| {
+            let acks = exhaust(cluster, json!({ "ack_policy": "all" }));
+            if restarts {
+                cluster.restart_all(false);
+            }
+            cluster.ask(0, &acks[1], "+ACK").expect("a confirmation");
+        });
+    }
+}
+
+#[test]
+fn the_deletion_of_a_message_acknowledges_no_exhausted_one_before_it() {
+    check("interest", &["0", "1"], |cluster| {
+        exhaust(cluster, json!({ "ack_policy": "all" }));
+        cluster.fill(3..4);
+        assert_eq!(cluster.fetch("c", 1).len(), 1);
+        for sequence in [4, 3] {
+            cluster.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": sequence }));
+        }
+    });
+}
