@@ -7,7 +7,7 @@ use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
 use super::slow_read::{MAX_SEARCHED_PER_TURN, Reading};
 use super::wait_queue::Served;
 use super::{Consumer, ConsumerEffect, Delivery, Mode, Turn};
-use crate::config::AckPolicy;
+use crate::config::{AckPolicy, RetentionPolicy};
 use crate::consumer::store::pending_map::NEVER_DELIVERED;
 use crate::headers;
 use crate::store::error::{StoreError, StoreResult};
@@ -448,6 +448,10 @@ impl Consumer {
     pub(super) fn end_empty_skip_list(&mut self) {
         if let Some(list) = self.skip_list.take_if(|list| list.sequences.is_empty()) {
             self.progress.next_stream = self.progress.next_stream.max(list.resume.next());
+            // Replicas see the gaps when they apply the deliveries.
+            if self.retention == RetentionPolicy::Interest && !self.is_replica() {
+                self.effect(ConsumerEffect::Skipped { first: list.first, last: list.resume });
+            }
         }
     }
 

@@ -50,6 +50,14 @@ pub enum ConsumerEffect {
     /// Like [`ConsumerEffect::Acked`], for more messages than one turn can handle. A follower emits
     /// it too.
     AckedMany(Box<Acknowledged>),
+    /// `last_per_subject` has left out messages of this range, which the stream may have kept for
+    /// the consumer. Only emitted for interest streams.
+    Skipped {
+        /// The first message to look at.
+        first: StreamSequence,
+        /// The last message to look at.
+        last: StreamSequence,
+    },
     /// The consumer's filters changed, so the stream must recheck which messages are needed. Only
     /// emitted for interest streams.
     InterestChanged {

@@ -21,6 +21,8 @@ const MAX_SUBJECTS: u64 = 2_048;
 /// The last message of each subject, as it was when the consumer was made.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct SkipList {
+    /// The first message that was listed.
+    pub(super) first: StreamSequence,
     /// The stream's last sequence at that time; delivery continues after it.
     pub(super) resume: StreamSequence,
     /// The messages still to be delivered.
@@ -137,8 +139,9 @@ fn chosen_start(
             let filters: Vec<SubjectFilter> = filter.parts().into_iter().cloned().collect();
             let last = store.multi_last_sequences(&filters, StreamSequence::ZERO, 0)?;
             let first = last.first().copied();
-            if first.is_some() {
+            if let Some(first) = first {
                 *skip_list = Some(Box::new(SkipList {
+                    first,
                     resume: state.last_seq,
                     sequences: last.into_iter().map(|sequence| (sequence, ())).collect(),
                     purge_cursor: StreamSequence::ZERO,

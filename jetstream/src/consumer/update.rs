@@ -142,7 +142,7 @@ impl Consumer {
                 let from = if floor > state.last_seq {
                     state.first_seq
                 } else {
-                    floor.max(state.first_seq)
+                    self.first_retained().min(floor).max(state.first_seq)
                 };
                 self.effect(ConsumerEffect::InterestChanged { from });
             }

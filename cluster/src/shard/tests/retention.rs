@@ -61,3 +61,30 @@ fn the_deletion_of_a_message_acknowledges_no_exhausted_one_before_it() {
         }
     });
 }
+
+#[test]
+fn a_new_filter_releases_exhausted_messages_below_the_ack_floor() {
+    check("interest", &[], |cluster| {
+        exhaust(cluster, json!({ "filter_subject": "s.a" }));
+        cluster.fill(3..4);
+        assert_eq!(cluster.consume("c", 1), ["3"]);
+        add_impatient(cluster, json!({ "filter_subject": "s.b" }));
+    });
+}
+
+#[test]
+fn last_per_subject_releases_the_messages_that_it_leaves_out() {
+    for policy in ["explicit", "all"] {
+        check("interest", &["b", "2"], |cluster| {
+            cluster.add_consumer(json!({}));
+            cluster.send("s.b", "", "b");
+            cluster.fill(0..3);
+            cluster.add_consumer(json!({
+                "name": "d", "durable_name": "d", "ack_policy": policy,
+                "deliver_policy": "last_per_subject", "filter_subject": "s.*",
+            }));
+            assert_eq!(cluster.consume("c", 4).len(), 4);
+            assert_eq!(cluster.fetch("d", 4).len(), 2);
+        });
+    }
+}

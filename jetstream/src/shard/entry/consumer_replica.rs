@@ -8,7 +8,7 @@
 
 use super::retention::Release;
 use super::store_jobs::Cost;
-use crate::config::{AckPolicy, RetentionPolicy, StorageType};
+use crate::config::{AckPolicy, DeliverPolicy, RetentionPolicy, StorageType};
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::store::{ConsumerStore, codec};
 use crate::consumer::{
@@ -439,6 +439,7 @@ impl StreamEntry {
     ) {
         let Some(entry) = self.consumers.get_mut(id) else { return };
 
+        let before = entry.consumer.recorded_position();
         let mut acknowledged = Vec::new();
         let mut moved = false;
         for op in ops {
@@ -450,6 +451,14 @@ impl StreamEntry {
             if let Some(unsent) = entry.unsent.as_mut().filter(|_| is_own) {
                 unsent.committed += 1;
             }
+        }
+        // This policy leaves out messages that are older than the consumer.
+        if entry.consumer.config().deliver_policy == DeliverPolicy::LastPerSubject
+            && let after = entry.consumer.recorded_position()
+            && after > before.next()
+            && self.stream.state().first_time <= entry.created()
+        {
+            self.stream.request_review(before.next(), after);
         }
         if moved {
             self.review_for_consumer(id);

@@ -410,14 +410,7 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) -> StoreResult<()> {
         let Some(entry) = self.consumers.get_mut(id) else { return Ok(()) };
-        // The messages that it still needed are above its ack floor, except those that it gave up
-        // on.
-        let needed_from =
-            entry.consumer.store().state().map_or(StreamSequence::default(), |state| {
-                let floor = state.ack_floor.stream.next();
-                state.redelivered.keys().next().map_or(floor, |given_up| floor.min(*given_up))
-            });
-
+        let needed_from = entry.consumer.first_retained();
         let deleted = entry.consumer.delete(cx.now);
         if let Err(error) = &deleted {
             let name = entry.consumer.name();

@@ -310,6 +310,13 @@ impl StreamEntry {
                 }
                 ConsumerEffect::Acked { first, last } => acked.push((first, last)),
                 ConsumerEffect::AckedMany(all) => acked_in_bulk.push(all),
+                // Skipping acknowledges nothing, so it removes no more than a new leader or a start.
+                ConsumerEffect::Skipped { first, last } if self.stream.is_replicated() => {
+                    self.stream.request_review(first, last);
+                }
+                ConsumerEffect::Skipped { first, last } => {
+                    acked.push((first.max(self.sync.kept.through.next()), last));
+                }
                 ConsumerEffect::InterestChanged { from } => review = Some(from),
                 ConsumerEffect::Delete if is_clustered && !entry.consumer.config().direct => {
                     cx.for_cluster.push(ShardEvent::Inactive(id));

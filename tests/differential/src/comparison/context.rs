@@ -188,7 +188,7 @@ impl Context<'_> {
     }
 
     /// Returns the configurations that the left side has replied with for a stream or consumer.
-    fn configs(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<&Value> {
+    pub(super) fn configs(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<&Value> {
         let observations = self.history.iter().chain([self.left]);
         let configs = observations.map(|it| &it["reply"][0]["body"]["config"]);
         configs.filter(|config| config["name"].as_str().is_some_and(&is_wanted)).collect()

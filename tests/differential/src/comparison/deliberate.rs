@@ -576,6 +576,20 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "An interest stream releases what `last_per_subject` or a new filter leaves out",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let leaves_out = |config: &Value| {
+                config["deliver_policy"] == "last_per_subject"
+                    || (cx.creates_consumer() && config["max_deliver"].as_i64() > Some(0))
+            };
+            cx.lacks_only_unneeded(at)
+                && cx.stream_config("A")["retention"] == "interest"
+                && cx.configs(|_| true).into_iter().any(leaves_out)
+        },
+    },
+    Deliberate {
         sentence: "A source's `seq` includes messages that an interest stream drops",
         effect: Effect::Shows,
         modes: WITH_GO,
