@@ -18,6 +18,7 @@ use jetstream::config::{ConsumerConfig, StreamConfig};
 use jetstream::consumer::ConsumerOp;
 use jetstream::consumer::config::{ConsumerLimits, defaults, validate};
 use jetstream::consumer::store::codec;
+use jetstream::consumer::store::run::DeliveryRun;
 use jetstream::gojson;
 use jetstream::schedules::Schedules;
 use jetstream::store::deletes::{DeleteBlock, ReplicatedState};
@@ -271,6 +272,7 @@ proptest! {
             ConsumerOp::Delivered { consumer, stream, count: u64::max(count, 1), timestamp },
             ConsumerOp::Dropped(stream),
             ConsumerOp::Acked { consumer, stream },
+            ConsumerOp::Run { run: DeliveryRun { first: stream, filters: count }, next: stream },
             ConsumerOp::Skip(stream),
             ConsumerOp::Reset(stream, reply.clone()),
             ConsumerOp::PullAdded(reply.clone()),

@@ -2,10 +2,12 @@
 //!
 //! [`ConsumerOp::Dropped`] is written as a delivery with number and count 0. The Go server and
 //! version 0.1 ignore that as one below the ack floor; an unknown code would stop them.
+//! [`ConsumerOp::Run`] is such a delivery of message 0, followed by its own fields.
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
 use jetstream::consumer::ConsumerOp;
+use jetstream::consumer::store::run::DeliveryRun;
 use jetstream::types::{ConsumerSequence, StreamSequence};
 use jetstream::util::time::Timestamp;
 use jetstream::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
@@ -39,7 +41,7 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
             let consumer = ConsumerSequence::new(consumer);
             let stream = StreamSequence::new(stream);
             if consumer.is_zero() && count == 0 {
-                ConsumerOp::Dropped(stream)
+                decode_run(rest).unwrap_or(ConsumerOp::Dropped(stream))
             } else {
                 ConsumerOp::Delivered { consumer, stream, count, timestamp }
             }
@@ -61,6 +63,11 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
         PULL_REMOVED => ConsumerOp::PullRemoved(entry.slice_ref(body)),
         code => return Err(Malformed(format!("unknown consumer entry op type: {code}"))),
     })
+}
+
+fn decode_run(mut fields: &[u8]) -> Option<ConsumerOp> {
+    let next = StreamSequence::new(take_uvarint(&mut fields)?);
+    Some(ConsumerOp::Run { run: DeliveryRun::decode(fields)?, next })
 }
 
 /// Whether an entry is an acknowledgement whose removal must not be deferred.
@@ -109,6 +116,11 @@ fn encode_into(op: &ConsumerOp, out: &mut Vec<u8>) {
                 put_uvarint(out, number);
             }
             put_varint(out, 0);
+        }
+        ConsumerOp::Run { run, next } => {
+            encode_into(&ConsumerOp::Dropped(StreamSequence::ZERO), out);
+            put_uvarint(out, next.get());
+            run.encode(out);
         }
         ConsumerOp::Skip(next) => {
             out.push(SKIP);

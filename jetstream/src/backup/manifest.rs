@@ -117,6 +117,7 @@ impl From<StateForm> for ConsumerState {
             ack_floor: form.ack_floor,
             pending: pending.collect(),
             redelivered: redelivered.map(|(stream, count)| (stream.into(), count)).collect(),
+            run: None,
         }
     }
 }
@@ -137,7 +138,7 @@ impl ConsumerBackup {
     /// The JSON, cut to a stream that ends with `last`.
     pub(super) fn write(&self, last: StreamSequence) -> Vec<u8> {
         let cut = |pair: SequencePair| SequencePair { stream: pair.stream.min(last), ..pair };
-        let ConsumerState { delivered, ack_floor, pending, redelivered } = &self.state;
+        let ConsumerState { delivered, ack_floor, pending, redelivered, .. } = &self.state;
         let pending: BTreeMap<u64, PendingForm> = pending
             .range(..=last)
             .map(|(stream, delivery)| {

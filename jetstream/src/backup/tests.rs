@@ -80,6 +80,7 @@ fn consumer(delivered: u64, floor: u64) -> ConsumerBackup {
             ack_floor: at(floor),
             pending: [(delivered.into(), delivery)].into(),
             redelivered: [(1.into(), 2), (delivered.into(), 2)].into(),
+            run: None,
         },
     }
 }

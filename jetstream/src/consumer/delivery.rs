@@ -309,6 +309,7 @@ impl Consumer {
                 self.skip(sequence);
             }
             Origin::Stream => {
+                self.include_in_run(sequence);
                 self.num_pending.decrement();
                 self.progress.next_stream = sequence.next();
             }

@@ -67,6 +67,8 @@ mod tests;
 
 use crate::config::{ConsumerConfig, PriorityPolicy, ReplayPolicy, RetentionPolicy, StreamConfig};
 use crate::consumer::store::ConsumerStore;
+use crate::consumer::store::run::filter_digest;
+use crate::consumer::store::state::ConsumerState;
 use crate::disk::DiskJob;
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
@@ -177,6 +179,8 @@ pub struct Consumer {
     context: Arc<ConsumerContext>,
     store: ConsumerStore,
     filter: SubjectFilter,
+    /// Identifies `filter` in a run of deliveries.
+    filter_digest: u64,
     retention: RetentionPolicy,
     random: Random,
 
@@ -278,6 +282,7 @@ impl Consumer {
             created: new.created,
             context: new.context,
             filter: SubjectFilter::any(config.filters()),
+            filter_digest: filter_digest(config),
             retention: stream.retention,
             random: Random::new(new.seed),
             progress: Progress::default(),
@@ -344,6 +349,7 @@ impl Consumer {
             return self.select_start(turn);
         }
         self.progress = Progress::restored(self.store.state()?);
+        self.end_run_of_other_filters();
         let last = turn.store.fast_state().last_seq;
         let delivered = self.progress.delivered().stream;
         let has_delivered = !self.progress.delivered().consumer.is_zero();
@@ -362,7 +368,7 @@ impl Consumer {
                 self.effect(ConsumerEffect::DeliveredLost { last: delivered });
             }
             self.progress.reconcile(highest);
-            self.store.force_update(self.progress.to_state(), turn.now)?;
+            self.store.force_update(self.current_state(), turn.now)?;
         }
         Ok(())
     }
@@ -606,11 +612,15 @@ impl Consumer {
         self.last_ack = Some(now);
     }
 
+    fn current_state(&self) -> ConsumerState {
+        ConsumerState { run: self.store.run(), ..self.progress.to_state() }
+    }
+
     /// Replaces the stored state with the current one. `cause` names the cause in the warning on
     /// failure.
     fn record_state(&mut self, cause: &str) {
         self.propose_dropped();
-        if let Err(error) = self.store.update(self.progress.to_state()) {
+        if let Err(error) = self.store.update(self.current_state()) {
             self.warn(format!(
                 "Consumer '{}' error on write store state from {cause}: {error}",
                 self.label()

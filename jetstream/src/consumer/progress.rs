@@ -70,6 +70,7 @@ impl Progress {
             ack_floor: self.floor,
             pending: self.pending.clone(),
             redelivered: self.redelivered.clone(),
+            run: None,
         }
     }
 
@@ -176,7 +177,6 @@ impl Progress {
         if self.floor.stream > last {
             self.floor = SequencePair { consumer: self.next_consumer.previous(), stream: last };
             self.pending.clear();
-            self.redelivered.clear();
         }
         self.pending = self.pending.take_below(&last.next());
         self.redelivered = self.redelivered.take_below(&last.next());

@@ -10,6 +10,7 @@ use super::{Acknowledged, Consumer, ConsumerEffect, Mode, OpenPull};
 use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::pending_map::moved;
+use crate::consumer::store::run::DeliveryRun;
 use crate::consumer::store::state::ConsumerState;
 use crate::store::error::StoreResult;
 use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
@@ -39,8 +40,15 @@ pub enum ConsumerOp {
         /// The message.
         stream: StreamSequence,
     },
-    /// A pending message is gone from the stream, and an acknowledgement would cover earlier ones.
+    /// A pending message is forgotten where an acknowledgement would remove it or earlier ones.
     Dropped(StreamSequence),
+    /// A run of deliveries begins, or goes on after a reset.
+    Run {
+        /// The run.
+        run: DeliveryRun,
+        /// The first sequence that the leader has not passed.
+        next: StreamSequence,
+    },
     /// Delivery continues at this sequence.
     Skip(StreamSequence),
     /// A pull request is waiting at this reply subject, and is notified if the leader changes.
@@ -65,6 +73,12 @@ impl ConsumerOp {
             }
             ConsumerOp::Dropped(stream) => {
                 store.remove_pending(*stream);
+            }
+            ConsumerOp::Run { run, next } => {
+                // A replay may meet a later state, about which this says nothing.
+                if store.state().is_ok_and(|state| state.delivered.stream < *next) {
+                    store.set_run(Some(*run));
+                }
             }
             ConsumerOp::Skip(next) => {
                 store.update_starting(next.previous());
@@ -127,7 +141,8 @@ impl Consumer {
         if !is_known {
             self.propose(ConsumerOp::Skip(self.progress.next_stream));
         } else if self.config().sourcing && self.progress.delivered().consumer.is_zero() {
-            self.propose(ConsumerOp::Reset(self.progress.floor.stream.next(), Bytes::new()));
+            let first = self.progress.floor.stream.next();
+            self.propose_reset(first, self.run_after_reset(first));
         } else if let Some(before) = self.committed_state() {
             let dropped = self.dropped_since(before);
             self.propose_drops(dropped);

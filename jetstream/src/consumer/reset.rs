@@ -9,6 +9,7 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
 use crate::api::responses::ClusterInfo;
 use crate::config::{DeliverPolicy, RetentionPolicy};
+use crate::consumer::store::run::DeliveryRun;
 use crate::gojson;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -111,6 +112,7 @@ impl Consumer {
         }
 
         let first = self.restart(sequence);
+        let run = self.run_after_reset(first);
         self.progress = Progress::starting_at(first);
         self.redelivery.clear();
         self.passes.retain(|pass| matches!(pass, Pass::FindActivity { .. }));
@@ -131,7 +133,7 @@ impl Consumer {
                 self.label()
             ));
         }
-        self.propose(ConsumerOp::Reset(first, Bytes::new()));
+        self.propose_reset(first, run);
         if self.retention == RetentionPolicy::Interest {
             // The stream checks the range in parts, and keeps what another consumer needs.
             let state = turn.store.fast_state();
@@ -143,6 +145,14 @@ impl Consumer {
         self.recount(turn);
         self.ready = true;
         Ok(first)
+    }
+
+    /// Proposes a reset to `first`. That ends any run, so one that survives is recorded again.
+    pub(super) fn propose_reset(&mut self, first: StreamSequence, run: Option<DeliveryRun>) {
+        self.propose(ConsumerOp::Reset(first, Bytes::new()));
+        if let Some(run) = run {
+            self.record_run(run, first);
+        }
     }
 
     /// The time that a reset to a given sequence looks up in the stream, if any.

@@ -1,7 +1,8 @@
 //! Which messages a stream must keep for a consumer.
 
-use super::Consumer;
-use crate::config::RetentionPolicy;
+use super::{Consumer, ConsumerOp};
+use crate::config::{AckPolicy, RetentionPolicy};
+use crate::consumer::store::run::DeliveryRun;
 use crate::consumer::store::state::ConsumerState;
 use crate::types::StreamSequence;
 
@@ -49,5 +50,50 @@ impl Consumer {
             && (sequence >= progress.next_stream || progress.pending.contains_key(&sequence));
         // A message past its last delivery is kept until it is deleted or acknowledged late.
         is_awaited || progress.redelivered.contains_key(&sequence)
+    }
+
+    /// Whether a job is in the consumer's [`DeliveryRun`]. If the consumer takes such a job and does
+    /// not need it, it has acknowledged it.
+    pub(crate) fn has_in_run(&self, job: StreamSequence) -> bool {
+        self.recorded_state().is_some_and(|state| {
+            state.run.is_some_and(|run| run.filters == self.filter_digest && run.first <= job)
+                && job <= state.delivered.stream
+        })
+    }
+
+    /// Begins a run with the job that is delivered next, unless one is under way.
+    pub(super) fn include_in_run(&mut self, job: StreamSequence) {
+        if self.retention == RetentionPolicy::WorkQueue
+            && self.store.run().is_none_or(|run| run.first > job)
+        {
+            self.record_run(DeliveryRun { first: job, filters: self.filter_digest }, job);
+        }
+    }
+
+    /// Persists and proposes a run that goes on at `next`.
+    pub(super) fn record_run(&mut self, run: DeliveryRun, next: StreamSequence) {
+        self.store.set_run(Some(run));
+        // Without acknowledgements, a Go server would take the entry for an invalid delivery.
+        if self.config().ack_policy != AckPolicy::None {
+            self.propose(ConsumerOp::Run { run, next });
+        }
+    }
+
+    /// Ends the run before the consumer passes jobs under other filters. The replicas need not know:
+    /// their position moves only with the next delivery, which begins a new run.
+    pub(super) fn end_run_of_other_filters(&mut self) {
+        let run = self.store.run().filter(|run| run.filters == self.filter_digest);
+        self.store.set_run(run);
+    }
+
+    /// The current run, unless a reset to `next` passes or forgets one of its jobs.
+    pub(super) fn run_after_reset(&self, next: StreamSequence) -> Option<DeliveryRun> {
+        let progress = &self.progress;
+        self.store.run().filter(|run| {
+            run.first < next
+                && next <= progress.next_stream
+                && progress.pending.range(run.first..next).next().is_none()
+                && progress.redelivered.range(run.first..next).next().is_none()
+        })
     }
 }

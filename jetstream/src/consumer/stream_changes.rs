@@ -5,7 +5,7 @@ use super::delivery::load_known;
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use super::replicated::ConsumerOp;
 use super::{Consumer, Turn};
-use crate::config::AckPolicy;
+use crate::config::{AckPolicy, RetentionPolicy};
 use crate::store::Store;
 use crate::store::filter::BYTES_OF_A_MATCH;
 use crate::store::read_budget::quickly;
@@ -241,6 +241,13 @@ impl Consumer {
             }
             progress.redelivered.remove(stream);
             self.redelivery.remove(*stream);
+        }
+        if is_replica && self.retention == RetentionPolicy::WorkQueue {
+            // The jobs of a former filter are still stored, and must not count as acknowledged.
+            for &job in gone.iter().filter(|job| !is_gone(turn.store, **job)) {
+                self.store.remove_pending(job);
+                self.propose(ConsumerOp::Dropped(job));
+            }
         }
         self.record_dropped(&gone);
         for stream in exhausted {

@@ -6,6 +6,7 @@ use super::{Consumer, ConsumerEffect, Mode, Turn};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
 use crate::config::{ConsumerConfig, RetentionPolicy};
+use crate::consumer::store::run::filter_digest;
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::util::time::{DateTime, Timestamp};
@@ -82,6 +83,8 @@ impl Consumer {
         self.store.update_config(config)?;
         let new = self.config().clone();
         self.update_committed_config(&new)?;
+        self.filter_digest = filter_digest(&new);
+        self.end_run_of_other_filters();
         if old.priority_policy != new.priority_policy {
             self.priority_policy_changed(turn.now);
         }

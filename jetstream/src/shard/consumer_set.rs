@@ -398,7 +398,7 @@ impl ConsumerSet {
             && entry.consumer.needs(sequence, subject)
         {
             let cost = entry.consumer.cost_of_match(subject);
-            return Demand { is_taken: true, is_needed: true, cost };
+            return Demand { is_taken: true, is_needed: true, is_finished: false, cost };
         }
 
         let mut demand = Demand::default();
@@ -407,10 +407,17 @@ impl ConsumerSet {
             if entry.consumer.needs(sequence, subject) {
                 demand.is_needed = true;
                 last = entry.id;
+            } else {
+                demand.is_finished |= entry.consumer.has_in_run(sequence);
             }
         });
         self.last_needed_by = last;
         Demand { cost, ..demand }
+    }
+
+    /// The position of the furthest consumer. Each needs all later messages that it takes.
+    pub(crate) fn furthest_position(&self) -> StreamSequence {
+        self.values().map(|entry| entry.consumer.recorded_position()).max().unwrap_or_default()
     }
 
     /// See [`Consumer::set_directory`].

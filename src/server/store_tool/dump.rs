@@ -269,6 +269,7 @@ fn describe_consumer(op: &ConsumerOp) -> Value {
             json!({"op": "acked", "consumer_seq": consumer, "seq": stream})
         }
         ConsumerOp::Dropped(stream) => json!({"op": "dropped", "seq": stream}),
+        ConsumerOp::Run { run, next } => json!({"op": "run", "first_seq": run.first, "seq": next}),
         ConsumerOp::Skip(next) => json!({"op": "skip", "seq": next}),
         ConsumerOp::Reset(next, _) => json!({"op": "reset", "seq": next}),
         ConsumerOp::PullAdded(reply) => json!({"op": "pull_added", "reply": text(reply)}),

@@ -88,3 +88,58 @@ fn last_per_subject_releases_the_messages_that_it_leaves_out() {
         });
     }
 }
+
+#[test]
+fn jobs_stay_that_were_passed_under_a_narrower_filter() {
+    for goes_on in [false, true] {
+        check("workqueue", &["skipped"], |cluster| {
+            for (n, filter) in [(0, "s.*"), (1, "s.a")] {
+                cluster.add_consumer(json!({ "filter_subject": filter }));
+                if filter == "s.a" {
+                    cluster.send("s.b", "", "skipped");
+                }
+                cluster.fill(n..n + 1);
+                assert_eq!(cluster.consume("c", 1), [n.to_string()]);
+            }
+            cluster.add_consumer(json!({ "filter_subject": "s.*" }));
+            if goes_on {
+                cluster.fill(2..3);
+                assert_eq!(cluster.consume("c", 1), ["2"]);
+            }
+        });
+    }
+}
+
+#[test]
+fn jobs_stay_that_a_reset_skips_and_their_workers_do_not_wait() {
+    check("workqueue", &["0", "1"], |cluster| {
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..3);
+        let ack = text(&cluster.fetch("c", 1)[0].reply);
+        cluster.api(0, "CONSUMER.RESET.S.c", r#"{"seq":3}"#);
+        assert_eq!(cluster.consume("c", 1), ["2"]);
+        cluster.ask(0, &ack, "+ACK").expect("a confirmation");
+    });
+}
+
+#[test]
+fn exhausted_jobs_stay_after_a_reset_to_the_ack_floor() {
+    check("workqueue", &["0", "1", "2"], |cluster| {
+        exhaust(cluster, json!({}));
+        cluster.fill(3..4);
+        assert_eq!(cluster.consume("c", 1), ["3"]);
+        cluster.api(0, "CONSUMER.RESET.S.c", "");
+    });
+}
+
+#[test]
+fn a_purge_of_the_new_filter_leaves_the_pending_jobs_of_the_former() {
+    check("workqueue", &["b"], |cluster| {
+        cluster.add_consumer(json!({}));
+        cluster.send("s.b", "", "b");
+        cluster.fill(0..1);
+        assert_eq!(cluster.fetch("c", 2).len(), 2);
+        cluster.add_consumer(json!({ "filter_subject": "s.a" }));
+        cluster.call_ok("STREAM.PURGE.S", json!({ "filter": "s.a" }));
+    });
+}

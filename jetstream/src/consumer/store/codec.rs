@@ -7,10 +7,12 @@
 //! uvarint pending | if any: varint base seconds, then for each
 //!     uvarint stream - floor | uvarint consumer - floor | varint base - seconds
 //! uvarint redelivered | for each: uvarint stream - floor | uvarint count
+//! if there is a run (our extension): u8 2 | uvarint first | uvarint digest of the filters
 //! ```
 //! Differences wrap, so that an entry below the floor survives. Times keep whole seconds. Version
 //! 1 had no consumer sequence, added to the base, and counted delivered from the floor.
 
+use super::run::DeliveryRun;
 use super::state::{ConsumerState, PendingDelivery};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
@@ -49,6 +51,9 @@ pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
     for (stream, count) in state.redelivered.iter() {
         put_uvarint(&mut out, stream.get().wrapping_sub(floor.stream.get()));
         put_uvarint(&mut out, *count);
+    }
+    if let Some(run) = state.run {
+        run.encode(&mut out);
     }
     out
 }
@@ -129,5 +134,6 @@ fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
             state.redelivered.insert(stream.into(), count);
         }
     }
+    state.run = DeliveryRun::decode(input);
     Some(state)
 }

@@ -15,6 +15,7 @@ pub mod codec;
 pub mod files;
 pub(crate) mod paged_map;
 pub(crate) mod pending_map;
+pub mod run;
 pub mod state;
 
 use crate::config::ConsumerConfig;
@@ -24,6 +25,7 @@ use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
 use crate::util::clock::ClockStep;
 use crate::util::time::{DateTime, Timestamp};
 use files::{ConsumerDirectory, ConsumerFiles};
+use run::DeliveryRun;
 use state::{ConsumerState, PendingDelivery};
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +41,7 @@ pub struct ConsumerStore {
     config: ConsumerConfig,
     state: ConsumerState,
     /// Where the state is kept; `None` for a consumer in memory.
-    files: Option<ConsumerFiles>,
+    files: Option<Box<ConsumerFiles>>,
     /// Whether the state differs from what was written.
     dirty: bool,
     /// Whether the state was taken over from elsewhere.
@@ -94,7 +96,7 @@ impl ConsumerStore {
         Ok(ConsumerStore {
             config,
             state,
-            files,
+            files: files.map(Box::new),
             dirty: false,
             was_set: false,
             write_from,
@@ -131,7 +133,7 @@ impl ConsumerStore {
     pub fn has_state(&self) -> bool {
         self.was_set
             || self.state.has_delivered()
-            || self.files.as_ref().is_some_and(ConsumerFiles::has_state)
+            || self.files.as_deref().is_some_and(ConsumerFiles::has_state)
     }
 
     /// Sets where the consumer starts, which is to be written at once.
@@ -185,6 +187,17 @@ impl ConsumerStore {
         if let Some(files) = &mut self.files {
             files.is_reset_ahead &= delivered == self.state.delivered;
         }
+    }
+
+    /// The state's run of deliveries.
+    pub(super) fn run(&self) -> Option<DeliveryRun> {
+        self.state.run
+    }
+
+    /// Begins or ends a run of deliveries.
+    pub(super) fn set_run(&mut self, run: Option<DeliveryRun>) {
+        let former = std::mem::replace(&mut self.state.run, run);
+        self.changed(former != run, ());
     }
 
     /// A message was delivered: `count` times by now, the last time at `timestamp`.
@@ -324,7 +337,7 @@ impl ConsumerStore {
 
     /// Whether anything must still be written.
     fn has_changes(&self) -> bool {
-        self.dirty || self.files.as_ref().is_some_and(ConsumerFiles::is_awaited)
+        self.dirty || self.files.as_deref().is_some_and(ConsumerFiles::is_awaited)
     }
 
     /// Whether all changes are written.
@@ -432,7 +445,7 @@ impl ConsumerStore {
         if let Some(job) = self.under_way.take() {
             job.abandon();
         }
-        self.files.as_mut().map_or(Ok(()), ConsumerFiles::remove)
+        self.files.as_deref_mut().map_or(Ok(()), ConsumerFiles::remove)
     }
 
     /// Closes the store of a stream that is being deleted with everything in it.

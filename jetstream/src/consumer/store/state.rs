@@ -2,6 +2,7 @@
 
 use super::paged_map::PagedMap;
 use super::pending_map::PendingMap;
+use super::run::DeliveryRun;
 use crate::config::{AckPolicy, ConsumerConfig};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
@@ -28,6 +29,8 @@ pub struct ConsumerState {
     pub pending: PendingMap,
     /// How often messages were delivered again.
     pub redelivered: PagedMap<StreamSequence, u64>,
+    /// Where a consumer of a work queue is known to have skipped no job.
+    pub run: Option<DeliveryRun>,
 }
 
 impl ConsumerState {
@@ -110,6 +113,7 @@ impl ConsumerState {
             return false;
         }
         self.delivered.stream = sequence;
+        self.run = None;
         if policy == AckPolicy::None {
             self.ack_floor.stream = sequence;
         }

@@ -254,6 +254,7 @@ fn entries_below_the_floor_survive() {
         ack_floor: pair(5, 5),
         pending: [(2.into(), entry)].into(),
         redelivered: [(3.into(), 4)].into(),
+        run: Some(super::run::DeliveryRun { first: 2.into(), filters: u64::MAX }),
     };
     assert_eq!(codec::decode(&codec::encode(&state, NOW)), Ok(state));
 }

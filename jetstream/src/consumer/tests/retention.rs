@@ -143,3 +143,65 @@ fn message_that_is_acknowledged_and_removed_does_not_count_twice() {
     assert_eq!(fixture.info().num_pending, 1);
     assert_eq!(fixture.info().num_ack_pending, 1);
 }
+
+/// Tries every history of five steps.
+#[test]
+fn a_state_proves_no_acknowledgement_that_was_not_sent() {
+    const STEPS: u32 = 6;
+    let subject = |job: u64| if job == 2 { "b" } else { "a" };
+    let mut proofs = 0;
+    for history in 0..STEPS.pow(5) {
+        let config = pull(|config| {
+            config.max_deliver = 1;
+            config.ack_wait = 100_000_000;
+        });
+        let mut fixture = retaining(RetentionPolicy::WorkQueue, config);
+        for job in 1..=5 {
+            fixture.publish(subject(job), "");
+        }
+
+        let mut finished = Vec::new();
+        for step in (0..5).map(|at| history / STEPS.pow(at) % STEPS) {
+            match step {
+                0 | 1 => {
+                    fixture.pull("r", r#"{"batch":1,"no_wait":true}"#);
+                    if let Some(got) = fixture.take_got().pop().filter(|_| step == 0) {
+                        fixture.answer_with_reply(&got.reply, "", "");
+                        finished.push(got.sequence());
+                    }
+                }
+                2 => fixture.advance_millis(150),
+                3 => {
+                    let mut config = fixture.consumer.config().clone();
+                    let filter = if config.filter_subject.is_empty() { "a" } else { "" };
+                    config.filter_subject = filter.to_owned();
+                    fixture.turn(|it, turn| it.update_config(turn, config)).expect("allowed");
+                }
+                _ => {
+                    let to = (step == 4).then_some(StreamSequence::new(3));
+                    fixture.turn(|it, turn| it.reset(turn, to)).expect("allowed");
+                }
+            }
+
+            let consumer = &fixture.consumer;
+            for job in (1..=5_u64).filter(|job| consumer.has_in_run((*job).into())) {
+                let subject = subject(job).as_bytes();
+                if consumer.takes(subject) && !consumer.needs(job.into(), subject) {
+                    assert!(finished.contains(&job), "job {job} of history {history}");
+                    proofs += 1;
+                }
+            }
+        }
+    }
+    assert!(proofs > 0);
+}
+
+/// The consumer of a mirror or source is reset at each start.
+#[test]
+fn a_reset_that_skips_nothing_keeps_the_proof_of_acknowledgements() {
+    let mut fixture = retaining(RetentionPolicy::WorkQueue, push(|_| {}));
+    fixture.publish_many(2);
+    fixture.ack(1);
+    fixture.turn(|consumer, turn| consumer.reset(turn, None)).expect("allowed");
+    assert!(fixture.consumer.has_in_run(1.into()));
+}

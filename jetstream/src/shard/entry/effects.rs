@@ -4,6 +4,7 @@
 
 use super::notifications::Removal;
 use super::retention::Release;
+use crate::config::RetentionPolicy;
 use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::Runnable;
@@ -355,8 +356,9 @@ impl StreamEntry {
             self.release_acked(first, last, cx);
         }
         for all in acked_in_bulk {
-            // Only the stream's leader proposes removals.
-            if !self.stream.is_replicated() || self.stream.leads() {
+            // Only the stream's leader proposes removals, but all replicas record finished jobs.
+            let is_queue = self.stream.config().retention == RetentionPolicy::WorkQueue;
+            if is_queue || !self.stream.is_replicated() || self.stream.leads() {
                 self.queue.push_release(Release::Acknowledged(all), cx.backlog, cx.ready);
             }
         }
@@ -421,7 +423,10 @@ fn confirm_job(
     reply: Bytes,
     cx: &mut ShardContext<'_>,
 ) {
-    let due = if has_passed_on(entry, worker, job) {
+    // No removal follows the acknowledgement of a job that a reset has skipped meanwhile.
+    let is_skipped = entry.consumers.get(worker).is_some_and(|it| !it.consumer.has_in_run(job))
+        && !entry.stream.is_finished(job);
+    let due = if is_skipped || has_passed_on(entry, worker, job) {
         Some(reply)
     } else {
         entry.stream.hold_confirmation(job, reply, cx.now)

@@ -2,8 +2,8 @@
 //!
 //! A large range takes several turns, and messages for the stream wait until it is done.
 //!
-//! Invariant: a message goes only while no consumer needs it, and a work queue keeps what matches
-//! no consumer.
+//! Invariant: a message goes only while no consumer needs it, and a job only if a consumer has
+//! acknowledged it.
 
 use super::kept;
 use super::store_jobs::Cost;
@@ -41,7 +41,12 @@ pub(crate) enum Release {
 impl Release {
     /// What [`StreamEntry::release_acked`] checks.
     pub(crate) fn acked(first: StreamSequence, last: StreamSequence) -> Release {
-        Release::Range(Range { first, last, keeps_unwanted: false, prepared: None })
+        Release::Range(Range { first, last, only_consumed: false, prepared: None })
+    }
+
+    /// Checks for messages that were acknowledged at some time, and not removed then.
+    pub(super) fn consumed(first: StreamSequence, last: StreamSequence) -> Release {
+        Release::Range(Range { first, last, only_consumed: true, prepared: None })
     }
 }
 
@@ -59,8 +64,9 @@ pub(crate) enum Preparation {
 pub(crate) struct Range {
     first: StreamSequence,
     last: StreamSequence,
-    /// Messages that match no consumer stay: in a work queue, one may be added later.
-    keeps_unwanted: bool,
+    /// Messages stay unless a consumer takes them, and jobs unless its state proves that it has
+    /// acknowledged them.
+    only_consumed: bool,
     /// The job that has prepared the first message. If it failed, a second one would fail too.
     prepared: Option<Preparation>,
 }
@@ -75,7 +81,7 @@ impl Range {
         consumers: &mut ConsumerSet,
         now: Timestamp,
     ) -> Result<Option<Range>, (StreamSequence, StoreError)> {
-        let Range { first, last, keeps_unwanted, prepared } = self;
+        let Range { first, last, only_consumed, prepared } = self;
         if !stream.removes_acknowledged() {
             return Ok(None);
         }
@@ -85,6 +91,7 @@ impl Range {
         // A replica only proposes removals here.
         let is_synced = matches!(prepared, Some(Preparation::Sync));
         let waits = !is_synced && !stream.is_replicated() && stream.store().removal_waits();
+        let is_queue = stream.config().retention == RetentionPolicy::WorkQueue;
         let mut spent = 0;
         for round in 0..MAX_RELEASED_PER_TURN {
             if sequence > last {
@@ -103,7 +110,8 @@ impl Range {
             let stays = |subject: &[u8]| {
                 let demand = consumers.demand(sequence, subject);
                 spent += demand.cost;
-                let is_needed = demand.is_needed || (keeps_unwanted && !demand.is_taken);
+                let is_consumed = if is_queue { demand.is_finished } else { demand.is_taken };
+                let is_needed = demand.is_needed || (only_consumed && !is_consumed);
                 is_put_off = waits && !is_needed;
                 is_needed || is_put_off
             };
@@ -182,20 +190,15 @@ impl StreamEntry {
 
         let is_interest = self.stream.config().retention == RetentionPolicy::Interest;
         let searches = is_interest && self.is_large();
-        // A consumer needs every message that it takes and has not delivered yet.
-        let states = self
-            .consumers
-            .values()
-            .filter_map(|c| c.consumer.committed_state().or(c.consumer.store().state().ok()));
-        let delivered = states.map(|state| state.delivered.stream.max(state.ack_floor.stream));
-        let delivered = delivered.max().unwrap_or_default();
+        let delivered = self.consumers.furthest_position();
         kept::recover(self, delivered, cx);
 
         let first = self.sync.kept.through.next();
         let end = self.stream.last_sequence();
         let last = if is_interest && !searches { end } else { delivered.min(end) };
-        let range = Range { first, last, keeps_unwanted: !is_interest, prepared: None };
-        self.release_range(range, cx);
+        let release =
+            if is_interest { Release::acked(first, last) } else { Release::consumed(first, last) };
+        self.resume_release(release, cx);
         if searches && first <= end {
             self.queue.push_release(Release::Unwanted, cx.backlog, cx.ready);
         }
@@ -211,6 +214,13 @@ impl StreamEntry {
             Release::Range(range) => self.release_range(range, cx),
             Release::Acknowledged(mut all) => {
                 for (first, last) in all.take_part() {
+                    if self.stream.is_replicated() {
+                        let jobs = (first.get()..=last.get()).map(StreamSequence::new);
+                        self.stream.record_finished(&jobs.collect::<Vec<_>>());
+                        if !self.stream.leads() {
+                            continue;
+                        }
+                    }
                     // Each range has a budget of its own.
                     if cx.out.is_turn_over() {
                         self.queue.push_release(Release::acked(first, last), cx.backlog, cx.ready);

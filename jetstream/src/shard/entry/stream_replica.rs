@@ -21,7 +21,7 @@ use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::Limits;
 use crate::store::{Access, PurgeRequest, Store};
-use crate::stream::{Demand, NotApplied, PurgedStore, Repairs, ReplicaStatus, Stream};
+use crate::stream::{NotApplied, PurgedStore, Repairs, ReplicaStatus, Stream};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -469,14 +469,7 @@ impl StreamEntry {
 
         self.change_stream(cx, |entry, cx| {
             let has_consumers = !entry.consumers.is_empty();
-            let demand = |sequence, subject: &[u8]| {
-                let mut demand = Demand::default();
-                let cost = entry.consumers.matching(subject, |it| {
-                    demand.is_taken = true;
-                    demand.is_needed |= it.consumer.needs(sequence, subject);
-                });
-                Demand { cost, ..demand }
-            };
+            let demand = |sequence, subject: &[u8]| entry.consumers.demand(sequence, subject);
             entry.stream.retention_scan_step(has_consumers, demand, cx.now)
         })
     }

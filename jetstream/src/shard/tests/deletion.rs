@@ -73,6 +73,11 @@ fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
         for name in ["a", "b"] {
             bench.consumer("s", name, &format!(r#","filter_subject":"s.{name}""#));
         }
+        // Only the consumers know of the policy, so the stream removes nothing.
+        let retention = serde_json::from_value(retention.into()).expect("a policy");
+        let id = bench.engine.hosted("$G", "s").expect("it runs");
+        let consumers = &mut bench.engine.streams.get_mut(id).expect("it runs").consumers;
+        consumers.matching(b"s.a", |it| it.consumer.follow_retention(retention));
         for number in 0..messages {
             bench.publish_in("$G", ["s.a", "s.b", "s.nobody"][number % 3], "", "", "x");
         }
@@ -81,9 +86,7 @@ fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
         let acks: Vec<String> = replies.filter(|reply| reply.starts_with("$JS.ACK.")).collect();
         acks[1..].iter().for_each(|ack| bench.publish_in("$G", ack, "", "", "+ACK"));
         let Bench { engine, world, now, .. } = &mut bench;
-        let id = engine.hosted("$G", "s").expect("it runs");
         let store = engine.streams.get_mut(id).expect("it runs").stream.store();
-        let retention = serde_json::from_value(retention.into()).expect("a policy");
         let config = crate::config::StreamConfig { retention, ..store.config().clone() };
         store.update_config(config, *now).expect("only the files change");
         engine.remove_account("$G", *now, world);

@@ -30,6 +30,9 @@ pub struct Demand {
     pub is_taken: bool,
     /// A consumer whose filter matches has not acknowledged the message.
     pub is_needed: bool,
+    /// The state of a consumer proves that it has acknowledged the job, rather than skipped it.
+    /// Only known for a job that is not needed.
+    pub is_finished: bool,
     /// What finding that out has cost, in ordinary matches.
     pub cost: usize,
 }
@@ -39,8 +42,8 @@ impl Demand {
     pub(crate) const MAX_COST_PER_TURN: usize = 16_384;
 }
 
-/// The acknowledged messages of a work queue whose removal this replica has not applied yet. Once a
-/// filter is narrowed, nothing else tells them from jobs that still wait for their consumer.
+/// The acknowledged messages of a work queue whose removal this replica has not applied yet. Outside
+/// their consumer's run of deliveries, nothing else tells them from jobs that were skipped.
 #[derive(Debug, Default)]
 pub(super) struct FinishedJobs(BTreeSet<StreamSequence>);
 
@@ -68,7 +71,8 @@ impl Stream {
         }
     }
 
-    pub(in crate::stream) fn is_finished(&self, job: StreamSequence) -> bool {
+    /// Whether this replica has applied an acknowledgement of a job, and not yet its removal.
+    pub(crate) fn is_finished(&self, job: StreamSequence) -> bool {
         self.replica.as_ref().is_some_and(|replica| replica.finished_jobs.0.contains(&job))
     }
 
@@ -169,14 +173,18 @@ impl Stream {
             if next > last {
                 break;
             }
-            let Demand { is_taken, is_needed, cost } = demand(next, message.subject());
+            let Demand { is_taken, is_needed, is_finished, cost } = demand(next, message.subject());
             spent += cost;
             // Jobs and restored messages stay while no consumer takes them yet.
             let is_restored = keeps_restored && self.is_from_backup(message.timestamp());
             let is_unwanted = is_interest && !is_taken && !is_restored;
-            // Before any acknowledgement, a consumer has only skipped a restored message.
-            let is_consumed = is_taken && (has_seen_ack || !is_restored);
-            if leads && !is_needed && (is_unwanted || is_consumed || self.is_finished(next)) {
+            let is_consumed = if is_interest {
+                // Before any acknowledgement, a consumer has only skipped a restored message.
+                is_taken && (has_seen_ack || !is_restored)
+            } else {
+                is_finished || self.is_finished(next)
+            };
+            if leads && !is_needed && (is_unwanted || is_consumed) {
                 self.propose_removal(next);
             } else if !leads && is_unwanted {
                 if now.saturating_since(message.timestamp()) < GRACE {

@@ -545,9 +545,9 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "A replicated work queue removes the jobs that their consumer has skipped",
+        sentence: "A work queue keeps the jobs that their consumer has skipped",
         effect: Effect::Diverges,
-        modes: &[Mode::GoCluster, Mode::Replicas],
+        modes: &[Mode::GoCluster],
         applies: |cx, at| {
             let has_new_filters = ["C", "D", "P"].iter().any(|name| {
                 cx.has_updated(name, "filter_subject") || cx.has_updated(name, "filter_subjects")
@@ -556,7 +556,7 @@ const TABLE: &[Deliberate] = &[
             let reviews =
                 cx.is("CONSUMER.RESET") || cx.is("STREAM.LEADER.STEPDOWN") || cx.step.reloads();
             at.path == "state/A/state/messages"
-                && at.is_left_ahead() == (cx.mode == Mode::Replicas)
+                && at.is_left_ahead()
                 && cx.stream_config("A")["retention"] == "workqueue"
                 && reviews
                 && (was_reset || has_new_filters)
