@@ -12,11 +12,6 @@ impl Consumer {
         self.retention = retention;
     }
 
-    /// The last sequence that the consumer has delivered or skipped.
-    pub(crate) fn last_passed(&self) -> StreamSequence {
-        self.progress.delivered().stream
-    }
-
     /// The state that a successor starts from: that of its replicas, or else of its store.
     fn recorded_state(&self) -> Option<&ConsumerState> {
         self.committed_store().unwrap_or(&self.store).state().ok()
@@ -52,8 +47,8 @@ impl Consumer {
         is_awaited || progress.redelivered.contains_key(&sequence)
     }
 
-    /// Whether a job is in the consumer's [`DeliveryRun`]. If the consumer takes such a job and does
-    /// not need it, it has acknowledged it.
+    /// Whether a job is in the consumer's [`DeliveryRun`]. If the consumer takes such a job and
+    /// does not need it, it has acknowledged it.
     pub(crate) fn has_in_run(&self, job: StreamSequence) -> bool {
         self.recorded_state().is_some_and(|state| {
             state.run.is_some_and(|run| run.filters == self.filter_digest && run.first <= job)
@@ -79,8 +74,8 @@ impl Consumer {
         }
     }
 
-    /// Ends the run before the consumer passes jobs under other filters. The replicas need not know:
-    /// their position moves only with the next delivery, which begins a new run.
+    /// Ends the run before the consumer passes jobs under other filters. The replicas need not
+    /// know: their position moves only with the next delivery, which begins a new run.
     pub(super) fn end_run_of_other_filters(&mut self) {
         let run = self.store.run().filter(|run| run.filters == self.filter_digest);
         self.store.set_run(run);

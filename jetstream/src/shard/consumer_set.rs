@@ -5,7 +5,7 @@ use super::entry::consumer_replica::Unsent;
 use super::{ById, ConsumerId, StreamId};
 use crate::api::responses::ClusterInfo;
 use crate::backup::ConsumerBackup;
-use crate::config::{ConsumerConfig, RetentionPolicy};
+use crate::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
 use crate::consumer::index::filters as filters_of;
 use crate::consumer::store::files::ConsumerDirectory;
 use crate::consumer::{Consumer, Count, Counted, FilterIndex, Index};
@@ -114,6 +114,10 @@ pub struct ConsumerSet {
     direct: BTreeSet<ConsumerId>,
     /// The clients' consumers with `mem_storage`.
     volatile: BTreeSet<ConsumerId>,
+    /// See [`ConsumerSet::volatile_durables`].
+    volatile_durables: BTreeSet<ConsumerId>,
+    /// The consumers with `sourcing`.
+    sourcing: BTreeSet<ConsumerId>,
     filters: FilterIndex<ConsumerId>,
     /// The consumers that may hold deliveries which their filters do not match any more.
     refiltered: BTreeSet<ConsumerId>,
@@ -143,6 +147,12 @@ impl ConsumerSet {
         }
         if config.mem_storage && !config.direct {
             self.volatile.insert(id);
+            if config.is_durable() && config.deliver_policy != DeliverPolicy::New {
+                self.volatile_durables.insert(id);
+            }
+        }
+        if config.sourcing {
+            self.sourcing.insert(id);
         }
         self.filters.insert(id, config);
         self.by_id.insert(id, Box::new(entry));
@@ -153,6 +163,8 @@ impl ConsumerSet {
         self.by_name.remove(entry.consumer.name());
         self.direct.remove(&id);
         self.volatile.remove(&id);
+        self.volatile_durables.remove(&id);
+        self.sourcing.remove(&id);
         self.filters.remove(id, entry.consumer.config());
         Some(entry)
     }
@@ -204,6 +216,16 @@ impl ConsumerSet {
     /// Whether a client's consumer has `mem_storage`.
     pub(crate) fn has_volatile(&self) -> bool {
         !self.volatile.is_empty()
+    }
+
+    /// The durables with `mem_storage` that deliver stored messages when they are created again.
+    pub(crate) fn volatile_durables(&self) -> impl Iterator<Item = &Consumer> {
+        self.volatile_durables.iter().filter_map(|id| self.get(*id)).map(|entry| &entry.consumer)
+    }
+
+    /// Whether a mirror or source has a consumer that may share the jobs of a worker.
+    pub(crate) fn has_sourcing(&self) -> bool {
+        !self.sourcing.is_empty()
     }
 
     pub(crate) fn len(&self) -> usize {

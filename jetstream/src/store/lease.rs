@@ -148,7 +148,7 @@ impl Store for LeasedStore {
     }
 
     fn is_taken_over(&self) -> bool {
-        self.store.with(|store| store.is_taken_over()).unwrap_or_default()
+        self.store.with(|store| store.is_taken_over()).unwrap_or(true)
     }
 
     fn keeps_removals(&self) -> bool {

@@ -166,8 +166,8 @@ impl ConsumerState {
         Ok(true)
     }
 
-    /// The sequence below which an acknowledgement of policy `all` finishes every delivery. One that
-    /// does not raise the floor covers only messages past `max_deliver`.
+    /// The sequence below which an acknowledgement of policy `all` finishes every delivery. One
+    /// that does not raise the floor covers only messages past `max_deliver`.
     pub(crate) fn acked_below(
         &self,
         consumer: ConsumerSequence,

@@ -103,7 +103,8 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             return Err(ErrorKind::ConsumerOfflineReason.with(reason));
         }
 
-        let waits = has_files(entry.stream.config().storage, &config);
+        let record = kept::before_consumer(entry, &config, cx);
+        let waits = record.is_some() || has_files(entry.stream.config().storage, &config);
         let cost = if waits { Cost::Waits } else { Cost::Trivial };
         let cost =
             if Consumer::searches_at_start(&config) { entry.cost_of_scan(cost) } else { cost };
@@ -113,6 +114,9 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let builder = ConsumerBuilder::new(&entry.account, &entry.stream, new, cx);
         let builder = builder.map_err(|_| ErrorKind::NotEnabledForAccount)?;
         let create = move |messages: &mut dyn Store| {
+            if let Some(Err(error)) = record.map(kept::FileChange::run) {
+                return Err(StoreError::Io(error.to_string()));
+            }
             // Remove the leftovers of an interrupted creation.
             if files.storage == StorageType::File {
                 let dir = files.directory.path.join(FileName::of(&files.name));
@@ -305,9 +309,6 @@ fn end_reset(
         let cluster = it.cluster.clone();
         it.consumer.with_count(counted, |it| it.reply_to_reset(turn, header, payload, cluster))
     });
-    if matches!(response, Some((_, true))) {
-        kept::record_skip(entry, id, cx);
-    }
     let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
 
     // A mirror does not ask for the identity, but must learn of a restore.

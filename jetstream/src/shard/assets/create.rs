@@ -247,6 +247,8 @@ impl Shard {
                 let reason = Unusable::Unreadable("it is opened at the next start".to_owned());
                 entry.set_consumer_offline(&name, Some(reason), cx);
             }
+            // Nothing says which consumers the messages of a former stream had.
+            entry.sync.kept.through = entry.stream.last_sequence();
             entry.is_new = !is_replica && entry.stream.config().storage == StorageType::File;
             entry.write_stream(cx, |entry, _| {
                 if !is_replica {

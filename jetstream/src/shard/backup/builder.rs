@@ -151,8 +151,6 @@ pub(super) struct StreamBuilder {
     consumers_in_memory: Vec<ConsumerStore>,
     /// Consumers whose states wait for the messages; see [`MAX_UNCHECKED_ENTRIES`].
     unchecked: Vec<(ConsumerMeta, ConsumerState)>,
-    /// The position of the furthest consumer.
-    delivered: StreamSequence,
 }
 
 impl StreamBuilder {
@@ -236,7 +234,6 @@ impl StreamBuilder {
             consumers: Vec::new(),
             consumers_in_memory: Vec::new(),
             unchecked: Vec::new(),
-            delivered: StreamSequence::ZERO,
         })
     }
 
@@ -287,7 +284,8 @@ impl StreamBuilder {
         let opened = open_consumer(&self.directory, plan.config.storage, &name, created, config);
         let mut store = opened.map_err(|error| not_added(&name, error))?;
 
-        self.delivered = self.delivered.max(state.delivered.stream);
+        // A restore removes no job, whichever format its backup has.
+        let state = ConsumerState { run: None, ..state };
         let not_set =
             |error| failed(format!("failed to set consumer {} state: {error}", quote(&name)));
         store.force_update(state, now).map_err(not_set)?;
@@ -432,9 +430,8 @@ impl StreamBuilder {
 
         let state = self.filled.store().fast_state();
         let kept_through = match plan.config.retention {
-            RetentionPolicy::Limits => StreamSequence::ZERO,
+            RetentionPolicy::Limits | RetentionPolicy::WorkQueue => StreamSequence::ZERO,
             RetentionPolicy::Interest => state.last_seq,
-            RetentionPolicy::WorkQueue => self.delivered,
         };
 
         let memory = match self.filled {
@@ -442,8 +439,7 @@ impl StreamBuilder {
                 store.sync().map_err(failed)?;
                 store.stop(now).map_err(failed)?;
                 plan.files.save_restore_point(&plan.dir, &restore_point).map_err(failed)?;
-                kept::save_restored(plan.files.disk(), &plan.dir, state.first_seq, kept_through)
-                    .map_err(failed)?;
+                kept::save_restored(plan.files.disk(), &plan.dir, kept_through).map_err(failed)?;
                 None
             }
             Filled::Memory(store) => Some(*store),

@@ -65,6 +65,7 @@ impl SyncState {
 
     pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(&mut self.late_at);
+        self.kept.clock_stepped(step);
     }
 }
 
@@ -375,7 +376,7 @@ impl StreamEntry {
             // The lease keeps the next reservation behind this. A file that stays costs only a gap.
             store.spawn(Cost::Waits, move |_| drop(release.run()), cx, |_, (), _| {});
         }
-        kept::retry(self, cx);
+        kept::tick(self, cx);
     }
 
     /// Sends the replies that waited for a stream. `is_behind` means that another sync is needed.
@@ -460,8 +461,7 @@ impl StreamEntry {
 
     /// Starts writing a consumer's state, if that is due.
     pub(crate) fn write_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
-        if !self.sync.kept.delays(id)
-            && let Some(entry) = self.consumers.get_mut(id)
+        if let Some(entry) = self.consumers.get_mut(id)
             && let is_awaited = entry.consumer.store().is_hurried()
             && let Some(disk) = entry.consumer.start_write(cx.now)
         {

@@ -129,7 +129,7 @@ impl StreamEntry {
         jobs: &mut Vec<(String, Arc<DiskJob>)>,
         cx: &mut ShardContext<'_>,
     ) {
-        if let Some(job) = kept::last_retry(self, cx) {
+        if let Some(job) = kept::start_stop(self, cx) {
             jobs.push((format!("stream '{}'", self.name), Arc::new(job)));
         }
         for id in self.consumers.ids().collect::<Vec<_>>() {

@@ -7,7 +7,7 @@ use super::effects::Listeners;
 use super::kept;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
-use crate::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
+use crate::config::{ConsumerConfig, RetentionPolicy};
 use crate::consumer::config::admission;
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::state::ConsumerState;
@@ -109,11 +109,7 @@ impl StreamEntry {
             change(&mut entry.consumer, turn).map(|()| old)
         });
         let old = changed.ok_or(ErrorKind::ConsumerDoesNotExist)??;
-
-        let new = self.consumers.get(id).map(|entry| entry.consumer.config());
-        if new.is_some_and(|new| !old.filters().eq(new.filters())) {
-            kept::record_skip(self, id, cx);
-        }
+        kept::check(self, cx);
 
         // Another consumer may take over the subjects that this one has given up.
         self.flush_deferred(cx);
@@ -358,10 +354,7 @@ impl StreamEntry {
         self.set_consumer_offline(&name, None, cx);
         // A stream that is starting checks this when it begins.
         if !self.is_starting() {
-            if config.deliver_policy != DeliverPolicy::All && !config.direct {
-                kept::record_skip(self, id, cx);
-            }
-            kept::check(self, cx);
+            kept::consumer_added(self, &name, cx);
         }
         id
     }
@@ -424,7 +417,8 @@ impl StreamEntry {
         let empty = self.consumers.is_empty() && self.queue.phase() == Phase::Running;
         let retention = self.stream.config().retention;
         if retention == RetentionPolicy::Interest && !self.stream.keeps_all() {
-            if empty && !self.stream.is_replicated() {
+            let is_awaited = !self.sync.kept.awaited_through().is_zero();
+            if empty && !is_awaited && !self.stream.is_replicated() {
                 self.write_stream(cx, |entry, cx| {
                     if let Err(error) = entry.stream.purge_all(cx.now) {
                         let text = format!("Could not purge stream {}: {error}", entry.label());

@@ -311,7 +311,8 @@ impl StreamEntry {
                 }
                 ConsumerEffect::Acked { first, last } => acked.push((first, last)),
                 ConsumerEffect::AckedMany(all) => acked_in_bulk.push(all),
-                // Skipping acknowledges nothing, so it removes no more than a new leader or a start.
+                // Skipping acknowledges nothing, so it removes no more than a new leader or a
+                // start.
                 ConsumerEffect::Skipped { first, last } if self.stream.is_replicated() => {
                     self.stream.request_review(first, last);
                 }

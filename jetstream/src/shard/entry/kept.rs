@@ -1,22 +1,26 @@
-//! `kept.db`: the messages that the start of an unreplicated stream must not remove.
+//! `kept.db`: which messages the start of an unreplicated stream may remove.
 //!
-//! A start removes what no stored consumer needs, to finish interrupted acknowledgements and
-//! deletions. Other messages look the same: those of a consumer with `mem_storage`, those of a
-//! backup without consumers, and jobs that their consumer has skipped. A Go server ignores the file.
+//! A start removes what no consumer needs, to finish interrupted acknowledgements and deletions.
+//! That is right only if it knows all consumers, and it does not know those with `mem_storage` or
+//! those that a backup has left out. So it needs this file, or a cluster's assignments, to say that
+//! none is missing. A Go server ignores the file. A work queue has one only if a mirror or source
+//! shares the jobs of its workers.
 //!
-//! Invariant: until a change of the file is synced, the stream takes no input, and a consumer that
-//! has skipped jobs does not write its state. If the write fails, it is tried again, also at a
-//! stop, and the stream refuses the publishes that a start would remove.
+//! Invariant: a file that is missing, unreadable or outdated keeps the messages. Until a change of
+//! the file is synced or has failed, the stream takes no input.
 
 use super::retention::Release;
 use super::store_jobs::{Cost, Moment, StoreHandle};
-use crate::config::{RetentionPolicy, StorageType};
+use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy, StorageType};
 use crate::disk::{DiskJob, Durability, SharedDisk};
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::store_queue::Phase;
-use crate::shard::{ConsumerId, Level, ShardContext, StreamEntry};
+use crate::shard::{Level, ShardContext, StreamEntry};
 use crate::store::Store;
+use crate::store::limits::limit;
 use crate::types::StreamSequence;
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
@@ -24,27 +28,48 @@ use std::time::Duration;
 
 /// How long after a failure the file is written again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The most durables that the file names. It is written anew for each.
+const MAX_DURABLES: usize = 1_024;
 
 /// The content of `kept.db`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct Record {
+    /// A start may remove only later messages.
     through: StreamSequence,
     /// A consumer in memory may need any message.
     has_volatile: bool,
+    #[serde(default)]
+    durables: Vec<Durable>,
+    /// The last sequence at a clean stop. If the stream ends elsewhere, another server has had it.
+    stopped_at: Option<StreamSequence>,
 }
 
 impl Record {
-    /// Stands for an unreadable file, because a removal cannot be undone.
-    const EVERYTHING: Record = Record { through: StreamSequence::MAX, has_volatile: true };
-
-    /// Returns `None` if a stream that begins at `first` needs no file.
-    fn new(first: StreamSequence, through: StreamSequence, has_volatile: bool) -> Option<Record> {
-        let through = if first <= through { through } else { StreamSequence::ZERO };
-        (has_volatile || !through.is_zero()).then_some(Record { through, has_volatile })
+    /// Whether the stored consumers are all that a stream had, which now ends at `last`.
+    fn is_complete(&self, last: StreamSequence) -> bool {
+        !self.has_volatile && self.stopped_at.is_none_or(|at| at == last)
     }
 
-    fn encode(self) -> Vec<u8> {
+    fn encode(&self) -> Vec<u8> {
         serde_json::json!(self).to_string().into_bytes()
+    }
+}
+
+/// A durable in memory, which its client may create again after a start. Its filters are left out,
+/// because the file is not encrypted.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Durable {
+    name: String,
+    /// The last message that it may need.
+    through: StreamSequence,
+    /// In nanoseconds, 0 for none.
+    inactive_threshold: i64,
+}
+
+impl Durable {
+    fn expiry(&self, absent_since: Timestamp) -> Option<Timestamp> {
+        let threshold = limit(self.inactive_threshold).map(Duration::from_nanos)?;
+        Some(absent_since.saturating_add(threshold))
     }
 }
 
@@ -53,119 +78,202 @@ impl Record {
 pub(crate) struct KeptMessages {
     /// A start removes no message up to this sequence.
     pub(crate) through: StreamSequence,
-    stored: Option<Record>,
+    /// The durables that a start has lost, by ascending [`Durable::through`].
+    absent: Vec<Durable>,
+    started_at: Timestamp,
+    stored: Option<Box<Record>>,
     /// The last change of the file has failed.
     has_failed: bool,
-    /// The consumers whose states wait for the file.
-    waiting: Vec<ConsumerId>,
 }
 
 impl KeptMessages {
-    /// Whether a consumer must not write its state yet.
-    pub(crate) fn delays(&self, id: ConsumerId) -> bool {
-        self.waiting.contains(&id)
+    /// The last message that an absent durable may need. No other consumer releases one up to
+    /// there.
+    pub(super) fn awaited_through(&self) -> StreamSequence {
+        self.absent.last().map_or(StreamSequence::ZERO, |durable| durable.through)
+    }
+
+    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift([&mut self.started_at]);
     }
 }
 
-/// Writes the file of a stream that is being restored in `dir` and begins at `first`.
+/// A change of the file, for a job.
+pub(crate) struct FileChange {
+    change: DiskJob,
+    removal: DiskJob,
+}
+
+impl FileChange {
+    fn new(entry: &StreamEntry, record: Option<&Record>, cx: &ShardContext<'_>) -> FileChange {
+        FileChange { change: job_for(entry, record, cx), removal: job_for(entry, None, cx) }
+    }
+
+    /// Changes the file or else removes it, which needs no space. The inner result is that of the
+    /// change.
+    ///
+    /// # Errors
+    /// The former content may still be there.
+    pub(crate) fn run(self) -> io::Result<io::Result<()>> {
+        let changed = self.change.run().map_err(|failure| failure.error());
+        if changed.is_err() {
+            self.removal.run().map_err(|failure| failure.error())?;
+        }
+        Ok(changed)
+    }
+}
+
+/// Writes the file of a stream that is being restored in `dir`.
 pub(crate) fn save_restored(
     disk: &SharedDisk,
     dir: &Path,
-    first: StreamSequence,
     through: StreamSequence,
 ) -> io::Result<()> {
-    let Some(record) = Record::new(first, through, false) else { return Ok(()) };
+    if through.is_zero() {
+        return Ok(());
+    }
+    let record = Record { through, ..Record::default() };
     disk.write_atomic(&paths::kept_messages(dir), &record.encode(), Durability::Synced)
 }
 
-/// Sets [`KeptMessages::through`] for a stream that begins to run unreplicated. `delivered` is the
-/// position of its furthest consumer.
-pub(super) fn recover(
-    entry: &mut StreamEntry,
-    delivered: StreamSequence,
-    cx: &mut ShardContext<'_>,
-) {
+/// Sets the [`KeptMessages`] of a stream that begins to run unreplicated.
+pub(super) fn recover(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     let stored = read(entry, cx);
     let last = entry.stream.last_sequence();
-    let mut through = entry.sync.kept.through;
-    if let Some(record) = stored {
-        through = through.max(record.through);
-        // A former replica has all its consumers, and a cluster creates them again.
-        if record.has_volatile && entry.is_starting() && !cx.files.has_confirmed_assignments() {
-            through = through.max(last);
-        }
-    }
-    if through.is_zero() && entry.stream.keeps_restored() {
-        // Another server has unpacked the backup.
-        through = last;
-    }
-    if entry.is_starting() && entry.stream.store().is_taken_over() {
-        // That server has recorded nothing, and its clean stop has interrupted nothing.
-        let is_interest = entry.stream.config().retention == RetentionPolicy::Interest;
-        through = through.max(if is_interest { last } else { delivered.min(last) });
-    }
+    let recorded = stored.as_ref().map_or(StreamSequence::ZERO, |record| record.through);
+    let through = entry.sync.kept.through.max(recorded).min(last);
 
-    // A reset beyond the stream's end may have been taken back.
-    entry.sync.kept.through = through.min(last.max(delivered));
-    entry.sync.kept.stored = stored;
+    let is_shared = shares_messages(entry);
+    let is_complete = stored.as_ref().map_or(!is_shared, |record| record.is_complete(last));
+    let is_foreign = is_shared && entry.stream.store().is_taken_over();
+    // A former replica has all its consumers, and a cluster creates them again.
+    let knows_consumers = !entry.is_starting()
+        || (!is_foreign && (is_complete || cx.files.has_confirmed_assignments()));
+    let was_restored_elsewhere = through.is_zero() && entry.stream.keeps_restored();
+    entry.sync.kept.through =
+        if knows_consumers && !was_restored_elsewhere { through } else { last };
+
+    if let Some(record) = stored.as_ref().filter(|_| cx.settings.clustered.is_none()) {
+        await_durables(entry, &record.durables, cx);
+    }
+    entry.sync.kept.stored = stored.map(Box::new);
     check(entry, cx);
 }
 
-/// Records that a consumer of a work queue may be past jobs that it takes and has not finished.
-pub(crate) fn record_skip(entry: &mut StreamEntry, id: ConsumerId, cx: &mut ShardContext<'_>) {
-    let stream = &entry.stream;
-    if stream.config().retention != RetentionPolicy::WorkQueue || stream.is_replicated() {
-        return;
-    }
-    let Some(found) = entry.consumers.get(id) else { return };
+/// Keeps the stored messages for those of the `durables` that the start has lost.
+fn await_durables(entry: &mut StreamEntry, durables: &[Durable], cx: &mut ShardContext<'_>) {
+    let last = entry.stream.last_sequence();
+    let mut absent: Vec<Durable> = durables
+        .iter()
+        .take(MAX_DURABLES)
+        .map(|it| Durable { through: it.through.min(last), ..it.clone() })
+        .filter(|it| has_messages_through(entry, it.through))
+        .filter(|it| entry.consumers.id_of(&it.name).is_none())
+        .collect();
+    absent.sort_by_key(|durable| durable.through);
 
-    entry.sync.kept.through = entry.sync.kept.through.max(found.consumer.last_passed());
-    if wanted(entry) != entry.sync.kept.stored {
-        entry.sync.kept.waiting.push(id);
-        check(entry, cx);
+    let label = entry.label();
+    for Durable { name, through, .. } in &absent {
+        let text = format!(
+            "Stream {label} keeps its messages up to {through} until consumer '{name}' is created again"
+        );
+        cx.out.log(Level::Info, &text);
+    }
+    entry.sync.kept.absent = absent;
+    entry.sync.kept.started_at = cx.now;
+    expire_durables(entry, cx);
+}
+
+/// Treats the absent durables whose `inactive_threshold` has passed as deleted, and sets the timer
+/// for the next.
+fn expire_durables(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
+    let kept = &mut entry.sync.kept;
+    let awaited = kept.awaited_through();
+    let since = kept.started_at;
+    kept.absent.retain(|durable| durable.expiry(since).is_none_or(|at| at > cx.now));
+    let next = kept.absent.iter().filter_map(|durable| durable.expiry(since)).min();
+
+    if kept.awaited_through() < awaited {
+        let release = match entry.stream.config().retention {
+            RetentionPolicy::Interest => Release::acked(StreamSequence::ZERO, awaited),
+            _ => Release::consumed(StreamSequence::ZERO, awaited),
+        };
+        entry.queue.push_release(release, cx.backlog, cx.ready);
+    }
+    if let Some(at) = next {
+        cx.commits.sync_later(entry.id, &mut entry.sync, at);
+    }
+}
+
+/// Returns the change that must succeed before a consumer is created, if a start would otherwise
+/// remove its messages. One that only looks at the stream must work on a read-only disk too.
+pub(crate) fn before_consumer(
+    entry: &StreamEntry,
+    config: &ConsumerConfig,
+    cx: &ShardContext<'_>,
+) -> Option<FileChange> {
+    let has_backlog = config.is_durable() || config.ack_policy != AckPolicy::None;
+    let is_recorded = entry.sync.kept.stored.as_ref().is_some_and(|record| record.has_volatile);
+    if !config.mem_storage || config.direct || !has_backlog || is_recorded {
+        return None;
+    }
+    let record = Record { has_volatile: true, ..wanted(entry, cx)? };
+    Some(FileChange::new(entry, Some(&record), cx))
+}
+
+/// Records a new consumer, which takes the place of an absent durable of that name.
+pub(super) fn consumer_added(entry: &mut StreamEntry, name: &str, cx: &mut ShardContext<'_>) {
+    let awaited = entry.sync.kept.awaited_through();
+    entry.sync.kept.absent.retain(|durable| durable.name != name);
+    check(entry, cx);
+    if entry.sync.kept.awaited_through() < awaited {
+        let last = awaited.min(entry.consumers.furthest_position());
+        entry.queue.push_release(
+            Release::consumed(StreamSequence::ZERO, last),
+            cx.backlog,
+            cx.ready,
+        );
     }
 }
 
 /// Queues [`update`] ahead of the stream's input, if the file must be written or removed.
 pub(super) fn check(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
-    if wanted(entry) != entry.sync.kept.stored {
+    if wanted(entry, cx).as_ref() != entry.sync.kept.stored.as_deref() {
         entry.queue.push_release(Release::KeptMessages, cx.backlog, cx.ready);
     }
 }
 
-/// Repeats a write that has failed.
-pub(crate) fn retry(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
-    if entry.sync.kept.has_failed && entry.queue.phase() == Phase::Running {
+/// Ends the wait for expired durables, and repeats a write that has failed.
+pub(crate) fn tick(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
+    let has_timer = entry.sync.kept.has_failed || !entry.sync.kept.absent.is_empty();
+    if has_timer && entry.queue.phase() == Phase::Running {
+        expire_durables(entry, cx);
         check(entry, cx);
     }
 }
 
-/// Returns the job with which a stop repeats a write that has failed.
-pub(super) fn last_retry(entry: &StreamEntry, cx: &ShardContext<'_>) -> Option<DiskJob> {
-    unwritten(entry).map(|record| job_for(entry, Some(record), cx))
-}
-
-/// Whether a start would remove a message that is stored now, because a write has failed.
-pub(super) fn endangers_new_messages(entry: &StreamEntry) -> bool {
-    unwritten(entry).is_some_and(|record| record.has_volatile)
+/// Returns the job that records a clean stop.
+pub(super) fn start_stop(entry: &StreamEntry, cx: &ShardContext<'_>) -> Option<DiskJob> {
+    // A stream that is starting has not read its file.
+    if entry.queue.phase() != Phase::Running || entry.stream.is_replicated() {
+        return None;
+    }
+    let record = Record { stopped_at: Some(entry.stream.last_sequence()), ..wanted(entry, cx)? };
+    Some(job_for(entry, Some(&record), cx))
 }
 
 /// Starts the job that writes or removes the file.
 pub(super) fn update(store: StoreHandle<'_>, cx: &mut ShardContext<'_>) {
     let entry = store.entry();
-    let record = wanted(entry);
-    if record == entry.sync.kept.stored && entry.sync.kept.waiting.is_empty() {
+    let record = wanted(entry, cx);
+    if record.as_ref() == entry.sync.kept.stored.as_deref() {
         return;
     }
 
-    let job = job_for(entry, record, cx);
-    let change = move |_: &mut dyn Store| job.run().map_err(|failure| failure.error());
+    let change = FileChange::new(entry, record.as_ref(), cx);
+    let change = move |_: &mut dyn Store| change.run().unwrap_or_else(Err);
     store.spawn_at(Cost::Waits, Moment::BeforeConsumers, change, cx, move |entry, changed, cx| {
-        entry.sync.kept.stored = record.filter(|_| changed.is_ok());
-        for id in std::mem::take(&mut entry.sync.kept.waiting) {
-            cx.commits.hurry(id);
-        }
-
+        entry.sync.kept.stored = record.filter(|_| changed.is_ok()).map(Box::new);
         let had_failed = std::mem::replace(&mut entry.sync.kept.has_failed, changed.is_err());
         let Err(error) = changed else { return };
         cx.commits.sync_later(entry.id, &mut entry.sync, cx.now.saturating_add(RETRY_AFTER));
@@ -178,7 +286,7 @@ pub(super) fn update(store: StoreHandle<'_>, cx: &mut ShardContext<'_>) {
 }
 
 /// The job that writes `record`, or removes the file.
-fn job_for(entry: &StreamEntry, record: Option<Record>, cx: &ShardContext<'_>) -> DiskJob {
+fn job_for(entry: &StreamEntry, record: Option<&Record>, cx: &ShardContext<'_>) -> DiskJob {
     let disk = cx.files.disk().clone();
     let dir = cx.files.stream_dir(&entry.account, &entry.name);
     let path = paths::kept_messages(&dir);
@@ -192,11 +300,6 @@ fn job_for(entry: &StreamEntry, record: Option<Record>, cx: &ShardContext<'_>) -
     job
 }
 
-/// What the file lacks after a failed write.
-fn unwritten(entry: &StreamEntry) -> Option<Record> {
-    if entry.sync.kept.has_failed { wanted(entry) } else { None }
-}
-
 fn read(entry: &StreamEntry, cx: &mut ShardContext<'_>) -> Option<Record> {
     if entry.stream.config().storage != StorageType::File {
         return None;
@@ -206,27 +309,49 @@ fn read(entry: &StreamEntry, cx: &mut ShardContext<'_>) -> Option<Record> {
     let record = file.and_then(|file| serde_json::from_slice(&file).map_err(io::Error::from));
     Some(record.unwrap_or_else(|error| {
         cx.out.log(Level::Warn, &format!("Could not read {}: {error}", path.display()));
-        Record::EVERYTHING
+        Record { through: StreamSequence::MAX, ..Record::default() }
     }))
 }
 
-/// What the file must contain now.
-fn wanted(entry: &StreamEntry) -> Option<Record> {
+/// Whether several consumers may need the same message.
+fn shares_messages(entry: &StreamEntry) -> bool {
+    entry.stream.config().retention == RetentionPolicy::Interest || entry.consumers.has_sourcing()
+}
+
+fn has_messages_through(entry: &StreamEntry, last: StreamSequence) -> bool {
+    let state = entry.stream.state();
+    state.messages > 0 && state.first_seq <= last
+}
+
+/// What the file must contain now; `None` if the stream needs none.
+fn wanted(entry: &StreamEntry, cx: &ShardContext<'_>) -> Option<Record> {
     let StreamEntry { stream, consumers, sync, .. } = entry;
-    let config = stream.config();
     if stream.is_replicated() {
         // The file applies again after a scale-down.
-        return sync.kept.stored;
+        return sync.kept.stored.as_deref().cloned();
     }
-    if config.storage != StorageType::File || !stream.removes_acknowledged() {
+    if stream.config().storage != StorageType::File || !stream.removes_acknowledged() {
+        return None;
+    }
+    let keeps_any = has_messages_through(entry, sync.kept.through);
+    if !keeps_any && !shares_messages(entry) {
         return None;
     }
 
-    // A work queue keeps what no consumer takes, and only a mirror or source shares a worker's jobs.
-    let is_at_risk = consumers.has_volatile()
-        && (config.retention == RetentionPolicy::Interest
-            || consumers.configs().any(|(_, it)| it.sourcing));
-    Record::new(stream.state().first_seq, sync.kept.through, is_at_risk)
+    let absent = sync.kept.absent.iter().filter(|it| has_messages_through(entry, it.through));
+    let present = consumers.volatile_durables().map(|consumer| Durable {
+        name: consumer.name().to_owned(),
+        through: StreamSequence::MAX,
+        inactive_threshold: consumer.config().inactive_threshold,
+    });
+    // A cluster creates its consumers again.
+    let max_durables = if cx.settings.clustered.is_none() { MAX_DURABLES } else { 0 };
+    Some(Record {
+        through: if keeps_any { sync.kept.through } else { StreamSequence::ZERO },
+        has_volatile: consumers.has_volatile(),
+        durables: absent.cloned().chain(present).take(max_durables).collect(),
+        stopped_at: None,
+    })
 }
 
 #[cfg(test)]
@@ -238,14 +363,17 @@ mod tests {
     use crate::store::file::index_db::IndexFile;
     use crate::store::file::record::NamedHash;
     use serde_json::{Value, json};
+    use std::path::Path;
     use std::sync::Arc;
+
+    const FILE: &str = "/js/$G/streams/S/kept.db";
 
     fn durable(name: &str, in_memory: bool) -> Value {
         json!({"durable_name": name, "ack_policy": "explicit", "mem_storage": in_memory})
     }
 
     fn is_marked(server: &TestServer) -> bool {
-        server.disk().try_exists("/js/$G/streams/S/kept.db".as_ref()).expect("the disk works")
+        server.disk().try_exists(FILE.as_ref()).expect("the disk works")
     }
 
     #[test]
@@ -254,7 +382,6 @@ mod tests {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "retention": first_retention}));
             server.consumer("S", durable("file", false));
-            assert!(!is_marked(&server));
             server.consumer("S", durable("memory", true));
             server.change("S", &json!({"retention": "interest"}));
             server.publish("S", "");
@@ -270,7 +397,7 @@ mod tests {
 
             server.delete_consumer("S", "memory");
             server.restart();
-            assert_eq!((server.messages("S"), is_marked(&server)), (0, false));
+            assert_eq!(server.messages("S"), 0);
         }
     }
 
@@ -304,26 +431,114 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_refuses_publishes_and_is_repeated_by_a_timer_or_a_stop() {
-        for stops in [false, true] {
+    fn a_file_that_cannot_be_written_loses_nothing_and_is_written_later() {
+        for crashes in [false, true] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "retention": "interest"}));
             server.consumer("S", durable("file", false));
-            server.publish("S", "");
-            server.disk().set_read_only(true);
+            server.disk().deny(format!("{FILE}.tmp"));
             server.consumer("S", durable("memory", true));
-            server.disk().set_read_only(false);
-            server.send("S", "");
-            assert_eq!((server.messages("S"), is_marked(&server)), (1, false));
+            server.publish("S", "");
+            server.delete_consumer("S", "file");
+            assert!(!is_marked(&server));
 
-            if stops {
-                server.restart();
-            } else {
-                server.seconds(2);
-                assert_eq!(server.publish("S", ""), 2);
+            if crashes {
                 server.crash();
+            } else {
+                server.restart();
             }
-            assert!(is_marked(&server), "{stops}");
+            server.disk().end_outage();
+            server.seconds(2);
+            assert_eq!((server.messages("S"), is_marked(&server)), (1, true), "{crashes}");
+        }
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_removed_either_refuses_a_consumer_in_memory() {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "S", "retention": "interest"}));
+        server.consumer("S", durable("file", false));
+        server.disk().set_read_only(true);
+        assert!(server.create_consumer("S", durable("memory", true))["error"].is_object());
+        server.disk().set_read_only(false);
+        server.consumer("S", durable("memory", true));
+    }
+
+    #[test]
+    fn the_first_durable_to_return_leaves_the_backlog_of_the_other() {
+        for end in ["returns", "skips", "expires"] {
+            let mut server = TestServer::new();
+            server.stream(json!({"name": "S", "retention": "interest"}));
+            let mut second = durable("second", true);
+            second["inactive_threshold"] = json!(60_000_000_000_u64);
+            server.consumer("S", durable("first", true));
+            server.consumer("S", second.clone());
+            server.publish("S", "");
+
+            for deletes in [true, false] {
+                server.crash();
+                server.consumer("S", durable("first", true));
+                server.publish("S", "only for the first");
+                for message in server.pull("S", "first", json!({"batch": 2})) {
+                    server.ack(&message);
+                }
+                if deletes {
+                    server.delete_consumer("S", "first");
+                }
+                assert_eq!(server.messages("S"), 1, "{end}");
+            }
+
+            match end {
+                "returns" => {
+                    server.consumer("S", second);
+                    let message = server.pull_one("S", "second");
+                    server.ack(&message);
+                }
+                "skips" => {
+                    second["deliver_policy"] = json!("new");
+                    server.consumer("S", second);
+                }
+                _ => server.seconds(61),
+            }
+            assert_eq!(server.messages("S"), 0, "{end}");
+        }
+    }
+
+    #[test]
+    fn a_state_that_another_server_has_written_removes_no_job() {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "S", "retention": "workqueue"}));
+        server.consumer("S", durable("c", false));
+        server.publish_many("S", 3);
+        server.down_while(|disk| {
+            let path = Path::new("/js/$G/streams/S/obs/c/o.dat");
+            let state = [22, 2, 1, 2, 1, 2, 0, 0];
+            disk.write_atomic(path, &state, Durability::Synced).expect("the disk works");
+        });
+        let job = server.pull_one("S", "c");
+        server.ack(&job);
+        server.restart();
+        assert_eq!(server.messages("S"), 2);
+    }
+
+    /// Such a server leaves no file, or that of our last stop.
+    #[test]
+    fn starts_after_the_crash_of_a_server_that_writes_no_record_remove_nothing() {
+        for was_ours in [false, true] {
+            let mut server = TestServer::new();
+            server.stream(json!({"name": "S", "retention": "interest"}));
+            let mut former = Vec::new();
+            server.down_while(|disk| former = disk.read(FILE.as_ref()).expect("a record"));
+            server.consumer("S", durable("memory", true));
+            server.publish_many("S", 3);
+            server.down_while(|disk| {
+                disk.remove_file(FILE.as_ref()).expect("a record");
+                if was_ours {
+                    disk.write_atomic(FILE.as_ref(), &former, Durability::Synced).expect("written");
+                }
+            });
+            server.crash();
+            assert_eq!(server.messages("S"), 3, "{was_ours}");
         }
     }
 
@@ -344,8 +559,10 @@ mod tests {
         server.consumer("S", durable("memory", true));
         server.publish_many("S", 3);
         server.down_while(|disk| {
-            let dir = std::path::Path::new("/js/$G/streams/S");
-            disk.remove_file(&dir.join("kept.db")).expect("a record");
+            let dir = Path::new("/js/$G/streams/S");
+            // As a kill of this server has left it, before the other one ran.
+            let former = super::Record::default().encode();
+            disk.write_atomic(FILE.as_ref(), &former, Durability::Synced).expect("the disk works");
             let (path, hash) = (dir.join("msgs/index.db"), NamedHash::new("S"));
             let own = disk.read(&path).expect("an index");
             let own = IndexFile::open(&own, &hash, None).expect("it is sound");

@@ -337,10 +337,6 @@ impl StreamEntry {
         trace: Option<Box<Trace>>,
         cx: &mut ShardContext<'_>,
     ) {
-        if kept::endangers_new_messages(self) {
-            let error = ErrorKind::StreamStoreFailed.with("could not write kept.db");
-            return self.write_stream(cx, |it, _| _ = it.stream.refuse(&message.reply, error));
-        }
         if self.start_prefetch_for(&message, cx) {
             let input = Input::Publish { stream: self.id, message, trace };
             return self.queue.push_front(input, cx.backlog);

@@ -191,7 +191,7 @@ impl StreamEntry {
         let is_interest = self.stream.config().retention == RetentionPolicy::Interest;
         let searches = is_interest && self.is_large();
         let delivered = self.consumers.furthest_position();
-        kept::recover(self, delivered, cx);
+        kept::recover(self, cx);
 
         let first = self.sync.kept.through.next();
         let end = self.stream.last_sequence();
@@ -264,6 +264,8 @@ impl StreamEntry {
         let StoreState::Free(_) = self.store_state() else {
             return self.queue.push_release(Release::Range(range), cx.backlog, cx.ready);
         };
+        let first = range.first.max(self.sync.kept.awaited_through().next());
+        let range = Range { first, ..range };
         self.write_stream(cx, |entry, cx| {
             let rest = range.step(&mut entry.stream, &mut entry.consumers, cx.now);
             let rest = rest.unwrap_or_else(|(sequence, error)| {

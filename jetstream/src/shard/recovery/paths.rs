@@ -61,7 +61,7 @@ pub(crate) fn restore_point(stream: &Path) -> PathBuf {
     stream.join("restored.db")
 }
 
-/// The file that says which messages a start must not remove.
+/// The file that says which messages a start may remove.
 pub(crate) fn kept_messages(stream: &Path) -> PathBuf {
     stream.join("kept.db")
 }

@@ -90,6 +90,10 @@ fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
         let config = crate::config::StreamConfig { retention, ..store.config().clone() };
         store.update_config(config, *now).expect("only the files change");
         engine.remove_account("$G", *now, world);
+        // A start needs this file. It keeps the first message, which is pending anyway.
+        let dir = std::path::Path::new("/js/$G/streams/s");
+        crate::shard::entry::kept::save_restored(engine.files().disk(), dir, 1.into())
+            .expect("the disk works");
         let opened = engine.account_opener(&global()).expect("it is gone").open(*now);
         engine.apply_opened_account(global(), true, Some(opened), *now, world);
         while engine.recover_account_step("$G", *now, world) {}

@@ -42,8 +42,8 @@ impl Demand {
     pub(crate) const MAX_COST_PER_TURN: usize = 16_384;
 }
 
-/// The acknowledged messages of a work queue whose removal this replica has not applied yet. Outside
-/// their consumer's run of deliveries, nothing else tells them from jobs that were skipped.
+/// The acknowledged messages of a work queue whose removal this replica has not applied yet.
+/// Outside their consumer's run of deliveries, nothing else tells them from jobs that were skipped.
 #[derive(Debug, Default)]
 pub(super) struct FinishedJobs(BTreeSet<StreamSequence>);
 

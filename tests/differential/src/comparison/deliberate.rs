@@ -590,6 +590,18 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "an interest stream waits for its durables with `mem_storage`",
+        effect: Effect::Diverges,
+        modes: &[Mode::Go],
+        applies: |cx, at| {
+            at.path == "state/A/state/messages"
+                && at.is_left_ahead()
+                && cx.stream_config("A")["retention"] == "interest"
+                && cx.steps().any(|step| step.reloads())
+                && cx.configs(|_| true).iter().any(|config| config["mem_storage"] == true)
+        },
+    },
+    Deliberate {
         sentence: "A source's `seq` includes messages that an interest stream drops",
         effect: Effect::Shows,
         modes: WITH_GO,
