@@ -70,6 +70,7 @@ impl Progress {
             ack_floor: self.floor,
             pending: self.pending.clone(),
             redelivered: self.redelivered.clone(),
+            run: None,
         }
     }
 
@@ -163,12 +164,19 @@ impl Progress {
         Acknowledged::new(self.pending.take_below(&above), self.redelivered.take_below(&above))
     }
 
+    /// Takes the messages past `max_deliver` up to `last` that precede all pending ones.
+    pub(super) fn take_exhausted(&mut self, last: StreamSequence) -> Acknowledged {
+        let pending =
+            self.pending.first_key_value().map_or(StreamSequence::MAX, |(first, _)| *first);
+        let exhausted = self.redelivered.take_below(&last.next().min(pending));
+        Acknowledged::new(PendingMap::default(), exhausted)
+    }
+
     /// Rolls the state back to `last` after the stream lost its tail.
     pub(super) fn reconcile(&mut self, last: StreamSequence) {
         if self.floor.stream > last {
             self.floor = SequencePair { consumer: self.next_consumer.previous(), stream: last };
             self.pending.clear();
-            self.redelivered.clear();
         }
         self.pending = self.pending.take_below(&last.next());
         self.redelivered = self.redelivered.take_below(&last.next());
