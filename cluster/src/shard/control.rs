@@ -220,7 +220,6 @@ impl ClusterState {
             move_queue::start_due(&mut self.reconciler, cx);
             self.orphan_sweeper.sweep(cx);
             self.usage.tick(cx);
-            cx.shards.shared().write_budget.tick(cx.time);
         } else {
             if cx.nodes.is_impaired(cx.own) {
                 self.watchers.begin(cx);

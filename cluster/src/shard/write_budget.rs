@@ -5,10 +5,8 @@
 //! A writer reserves its bytes, writes once they are granted, and drops the [`Reservation`] after
 //! its sync. Grants follow the order of the requests, so small writes do not starve a large one.
 //!
-//! Invariant: at most [`MAX_BYTES`] are granted, or one larger reservation alone. Reservations that
-//! have held up a writer for [`HUNG_AFTER`] no longer count, since any number of files can hang.
+//! Invariant: at most [`MAX_BYTES`] are granted, or one larger reservation alone.
 
-use crate::raft::Time;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +15,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// The size of the budget. Below the 16 MiB of docs/scaling.md, it leaves room for the headers of
 /// records and for tombstones.
 pub(crate) const MAX_BYTES: usize = 12 << 20;
-/// A disk that syncs the whole budget more slowly than this hangs.
-const HUNG_AFTER: Time = Time::from_secs(10);
 
 /// The budget of one server, which its shards share.
 #[derive(Default)]
@@ -34,10 +30,6 @@ struct State {
     /// The bytes of each reservation that is not granted yet.
     waiting: BTreeMap<Ticket, usize>,
     next: Ticket,
-    /// The first waiting reservation, and since when it is the first.
-    blocked: Option<(Ticket, Time)>,
-    /// Earlier reservations hang, and are not part of `granted_bytes`.
-    counted_from: Ticket,
 }
 
 /// A reservation's place in the order of requests.
@@ -49,8 +41,6 @@ pub(crate) struct Reservation {
     budget: Arc<WriteBudget>,
     ticket: Ticket,
     bytes: usize,
-    /// The part of `bytes` that had not hung at the last merge.
-    counted_bytes: usize,
 }
 
 impl WriteBudget {
@@ -62,22 +52,7 @@ impl WriteBudget {
         state.next.0 += 1;
         state.waiting.insert(ticket, bytes);
         state.grant();
-        Reservation { budget: Arc::clone(self), ticket, bytes, counted_bytes: bytes }
-    }
-
-    /// Stops counting the reservations that hang. One shard calls this several times a second.
-    pub(crate) fn tick(&self, now: Time) {
-        let mut state = self.state.lock();
-        let Some(first) = state.waiting.keys().next().copied() else { return };
-        let since = state.blocked.filter(|(ticket, _)| *ticket == first).map_or(now, |it| it.1);
-        state.blocked = Some((first, since));
-
-        // Nothing is granted behind the first, so all grants are at least that old.
-        if since + HUNG_AFTER <= now {
-            state.counted_from = first;
-            state.granted_bytes = 0;
-            state.grant();
-        }
+        Reservation { budget: Arc::clone(self), ticket, bytes }
     }
 
     /// Whether a reservation is neither granted nor dropped.
@@ -92,11 +67,6 @@ impl WriteBudget {
 }
 
 impl State {
-    /// What a granted reservation adds to `granted_bytes`.
-    fn counted(&self, reservation: &Reservation) -> usize {
-        if reservation.ticket < self.counted_from { 0 } else { reservation.counted_bytes }
-    }
-
     fn grant(&mut self) {
         while let Some(first) = self.waiting.first_entry()
             && (self.granted_bytes == 0 || self.granted_bytes + *first.get() <= MAX_BYTES)
@@ -122,13 +92,6 @@ impl Reservation {
     /// Takes over the bytes of `other`. Both must be granted.
     pub(crate) fn merge(&mut self, mut other: Reservation) {
         debug_assert!(self.is_granted() && other.is_granted());
-        let state = self.budget.state.lock();
-        let counted_bytes = state.counted(self) + state.counted(&other);
-        drop(state);
-
-        self.ticket = self.ticket.max(other.ticket);
-        self.counted_bytes = counted_bytes;
-        other.counted_bytes = 0;
         self.bytes += std::mem::take(&mut other.bytes);
     }
 }
@@ -137,8 +100,7 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         let mut state = self.budget.state.lock();
         if state.waiting.remove(&self.ticket).is_none() {
-            let counted = state.counted(self);
-            state.granted_bytes -= counted;
+            state.granted_bytes -= self.bytes;
         }
         state.grant();
         self.budget.demand.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -171,23 +133,5 @@ mod tests {
         drop(first);
         assert!(last.is_granted());
         assert_eq!(budget.demand(), MAX_BYTES / 2);
-    }
-
-    #[test]
-    fn reservations_that_hang_stop_counting() {
-        let budget = Arc::new(WriteBudget::default());
-        let [mut hung, other_hung, first, second, third] =
-            [MAX_BYTES / 2; 5].map(|bytes| budget.reserve(bytes));
-        budget.tick(HUNG_AFTER);
-        assert!(!first.is_granted());
-        budget.tick(2 * HUNG_AFTER);
-        assert!(first.is_granted() && second.is_granted());
-
-        // Their late end makes no room a second time.
-        drop(other_hung);
-        hung.merge(first);
-        assert!(!third.is_granted());
-        drop(hung);
-        assert!(third.is_granted() && !budget.reserve(1).is_granted());
     }
 }

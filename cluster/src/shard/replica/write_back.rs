@@ -229,28 +229,13 @@ mod tests {
         let others =
             cluster.inside(leader, "S", |_, cx| cx.shards.shared().write_budget.reserve(MAX_BYTES));
         damage(&cluster, leader, 7);
-        let until = cluster.now.saturating_add(Duration::from_secs(8));
         cluster.ask(leader, "$JS.API.STREAM.MSG.GET.S", r#"{"seq":8}"#);
-        cluster.run_for(until.saturating_since(cluster.now));
+        cluster.seconds(8);
         assert_eq!(counts(&mut cluster)[leader], (0, 0));
 
         drop(others);
         assert_eq!(cluster.content("S"), payloads());
         assert_eq!(counts(&mut cluster)[leader], (1, 0));
-    }
-
-    /// Two files whose syncs hung kept every other stream of their server from being refilled.
-    #[test]
-    fn a_refill_passes_writers_that_never_finish() {
-        let mut cluster = TestCluster::with_stream(json!({}));
-        let follower = cluster.followers("S")[0];
-        cluster.take_down(follower);
-        cluster.fill(0..10);
-        cluster.start(follower);
-        let _hung = cluster
-            .inside(follower, "S", |_, cx| cx.shards.shared().write_budget.reserve(MAX_BYTES));
-        cluster.seconds(15);
-        assert_eq!(cluster.content("S").len(), 10);
     }
 
     /// What came through the log once stayed unsynced in the store, and with an interval in the log.
