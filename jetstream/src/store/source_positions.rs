@@ -247,6 +247,14 @@ impl SourcePositions {
     }
 }
 
+/// The origin, filters and destinations in a `Nats-Stream-Source`, if it sets a position.
+pub(crate) fn source_of(value: &[u8]) -> Option<[&[u8]; 3]> {
+    let mut fields = source_fields(value);
+    let origin = fields.next()?;
+    std::str::from_utf8(fields.next()?).ok()?.parse::<u64>().ok()?;
+    Some([origin, fields.next()?, fields.next()?])
+}
+
 /// The fields of `Nats-Stream-Source`. Spaces separate them, except within the functions of the
 /// destinations, such as `{{partition(3, 1)}}`.
 pub(crate) fn source_fields(value: &[u8]) -> impl Iterator<Item = &[u8]> {

@@ -15,6 +15,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::cache::BlockUse;
 use super::encryption::AssetKey;
+use super::index_db::IndexedSubjects;
+use super::message_table::{MessageTable, Outline};
 use super::point_read::Marks;
 use super::record::{
     Checksum, NamedHash, NewRecord, RawRecord, RecordError, RecordKind, RecordRun,
@@ -122,6 +124,8 @@ pub(super) struct Block {
     pub packed: bool,
     pub marks: Marks,
     pub loaded: Option<Loaded>,
+    /// The table of its summary, which is cached in place of `loaded` for work without payloads.
+    pub table: Option<Box<MessageTable>>,
     pub usage: BlockUse,
     /// The block's messages per subject, as they were last counted.
     pub counted: Option<Counted>,
@@ -175,6 +179,7 @@ impl Block {
             packed: false,
             marks: Marks::default(),
             loaded: None,
+            table: None,
             usage: BlockUse::default(),
             counted: None,
             subject_hashes: None,
@@ -273,6 +278,15 @@ impl Block {
         self.counted = Some(Counted { messages: self.messages, last: self.last.seq, subjects });
     }
 
+    /// Does [`Block::record_counts`] with the live subjects from the block's summary.
+    pub(super) fn record_listed_counts(&mut self, listed: &IndexedSubjects) {
+        if listed.len() <= MAX_COUNTED as u64 {
+            let subjects =
+                listed.iter().map(|it| (Box::<[u8]>::from(it.subject), it.total)).collect();
+            self.counted = Some(Counted { messages: self.messages, last: self.last.seq, subjects });
+        }
+    }
+
     /// Makes the block empty behind its last sequence.
     pub(super) fn set_empty(&mut self) {
         self.messages = 0;
@@ -305,7 +319,22 @@ impl Block {
 
     /// The time of a live record.
     pub(super) fn timestamp(&self, seq: u64) -> Option<i64> {
-        Some(RawRecord::parse(self.record_bytes(seq)?).ok()?.timestamp)
+        Some(self.outline(seq)?.timestamp)
+    }
+
+    /// The outline of a live message, if the table or the record is in memory.
+    pub(super) fn outline(&self, seq: u64) -> Option<Outline<'_>> {
+        self.listed(seq).or_else(|| {
+            let bytes = self.record_bytes(seq)?;
+            let RawRecord { timestamp, len, subject, header, .. } = RawRecord::parse(bytes).ok()?;
+            let (subject, header) = (bytes.get(subject)?, bytes.get(header)?);
+            Some(Outline { timestamp, len: len as u64, subject, header })
+        })
+    }
+
+    /// The outline of a live message, if the table is in memory.
+    pub(super) fn listed(&self, seq: u64) -> Option<Outline<'_>> {
+        self.table.as_ref()?.get(seq)
     }
 
     /// A live record. Its checksum was verified when the block was loaded.
@@ -354,6 +383,7 @@ impl Block {
 
     /// Frees the loaded bytes, except those not written yet.
     pub(super) fn unload(&mut self) {
+        self.table = None;
         if self.pending() == 0 {
             self.loaded = None;
         } else if let Some(loaded) = &mut self.loaded {
@@ -363,6 +393,7 @@ impl Block {
 
     /// As [`Block::unload`]; memory that records were appended to is used again.
     pub(super) fn recycle(&mut self, spare: &mut SpareTails) {
+        self.table = None;
         if self.pending() > 0 {
             self.unload();
         } else if let Some(Loaded { content: Content { segments, tail, .. }, .. }) =
@@ -373,9 +404,15 @@ impl Block {
         }
     }
 
-    /// Bytes of memory the loaded form takes.
+    /// Whether any of its bytes, or its table, are in memory.
+    pub(super) fn is_cached(&self) -> bool {
+        self.loaded.is_some() || self.table.is_some()
+    }
+
+    /// Bytes of memory that the loaded form and the table take.
     pub(super) fn loaded_bytes(&self) -> usize {
         self.loaded.as_ref().map_or(0, Loaded::memory)
+            + self.table.as_deref().map_or(0, MessageTable::memory)
     }
 }
 

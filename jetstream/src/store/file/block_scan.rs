@@ -1,6 +1,7 @@
 //! Rebuilds a block's accounting from its bytes.
 
 use super::block::{Block, MAX_SPAN, Mark};
+use super::message_table::Outline;
 use super::point_read::Marks;
 use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, Record, RecordError, RecordKind};
 use super::scan::{ScanItem, scan_verified};
@@ -70,6 +71,8 @@ pub(super) struct BlockScan<'a> {
     pub marks: Marks,
     /// The subjects of the block's messages.
     pub subjects: Vec<&'a [u8]>,
+    /// The block's messages, if the caller has asked for them with an empty list.
+    pub outlines: Option<Vec<Outline<'a>>>,
     pub records: u64,
     /// Where the last record ends.
     pub end: usize,
@@ -94,6 +97,7 @@ impl<'a> BlockScan<'a> {
             marks: Marks::default(),
             block: Block { is_without_ids: true, ..Block::new(index, hash, None, before) },
             subjects: Vec::new(),
+            outlines: None,
             records: 0,
             end: 0,
             damaged_bytes: 0,
@@ -220,6 +224,13 @@ impl<'a> BlockScan<'a> {
         }
         if let Some(subject) = bytes.get(record.subject.clone()).filter(|s| !s.is_empty()) {
             self.subjects.push(subject);
+        }
+        if let Some(outlines) = &mut self.outlines
+            && let Some(subject) = bytes.get(record.subject.clone())
+            && let Some(header) = bytes.get(record.header.clone())
+        {
+            let (timestamp, len) = (record.timestamp, record.len as u64);
+            outlines.push(Outline { timestamp, len, subject, header });
         }
     }
 

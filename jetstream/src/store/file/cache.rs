@@ -111,7 +111,7 @@ impl BlockCache {
             let oldest = blocks
                 .range_mut(..last)
                 .enumerate()
-                .filter(|(position, block)| *position != keep && block.loaded.is_some())
+                .filter(|(position, block)| *position != keep && block.is_cached())
                 .min_by_key(|(_, block)| block.usage.access);
             let Some((_, block)) = oldest else { return };
 
@@ -146,7 +146,7 @@ impl BlockCache {
                 release(block);
             }
             let closes_later = block.file.is_some() && !block.is_unsynced();
-            if (block.loaded.is_some() || closes_later) && block.pending() == 0 {
+            if (block.is_cached() || closes_later) && block.pending() == 0 {
                 next = Some(next.map_or(due, |next| next.min(due)));
             }
         }

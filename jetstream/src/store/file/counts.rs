@@ -137,6 +137,20 @@ impl FileStore {
 
         let was_loaded = block.is_loaded();
         self.meter.spend(block.raw_len / LOADED_DISCOUNT)?;
+        // A stream that can stay loaded serves the next consumer faster from its blocks.
+        if !was_loaded && start <= block.first.seq && !self.cache.fits(&self.blocks) {
+            self.meter.spend_slowly(0)?;
+            if let Some(listed) = self.listed_subjects(block) {
+                self.blocks[position].record_listed_counts(&listed);
+                let count: u64 = listed
+                    .iter()
+                    .filter(|it| is_candidate(&self.meter, &self.subjects, it.subject))
+                    .map(|it| it.total)
+                    .sum();
+                return Ok(count);
+            }
+        }
+
         self.load_for_index(position)?;
         let Some(block) = self.blocks.get_mut(position) else { return Ok(0) };
         if !was_loaded {

@@ -266,8 +266,8 @@ impl FileStore {
                 return Ok((Some(first.timestamp - cutoff), waiting));
             }
 
-            let message = match self.read_message(seq, position) {
-                Ok(message) => message,
+            let (timestamp, ttl) = match self.time_and_ttl(seq, position) {
+                Ok(found) => found,
                 Err(error) if error.is_io() => return Ok((Some(PROPOSAL_INTERVAL), waiting)),
                 // Reading a damaged message already accounts for it as lost.
                 Err(_) => {
@@ -275,11 +275,11 @@ impl FileStore {
                     continue;
                 }
             };
-            let age_left = message.timestamp().nanos().saturating_sub(cutoff);
+            let age_left = timestamp.saturating_sub(cutoff);
             if age_left > 0 {
                 return Ok((Some(age_left), waiting));
             }
-            if never_expires(&message) {
+            if ttl == MessageTtl::Never {
                 // Only progress is charged, or a pass could end at the same place for ever.
                 if is_at_cursor {
                     self.expiry.age_cursor = start;
@@ -292,7 +292,11 @@ impl FileStore {
             if self.leaves_to_stream(expiry, now) {
                 is_at_cursor = false;
                 waiting = true;
-                *left -= usize::from(self.propose_removal(&message, now));
+                match self.read_message(seq, position) {
+                    Ok(message) => *left -= usize::from(self.propose_removal(&message, now)),
+                    Err(error) if error.is_io() => break,
+                    Err(_) => {}
+                }
                 continue;
             }
             match self.expiry.age.decide(seq, now) {
@@ -308,6 +312,19 @@ impl FileStore {
         Ok((None, waiting))
     }
 
+    /// The timestamp and TTL of a live message, from the summary if its block has one.
+    fn time_and_ttl(&mut self, seq: u64, position: usize) -> StoreResult<(i64, MessageTtl)> {
+        if self.maintenance.summaries.has(self.blocks[position].index) {
+            self.load_outlines(position)?;
+        }
+        if let Some(outline) = self.blocks[position].listed(seq) {
+            return Ok((outline.timestamp, outline.ttl()));
+        }
+        let message = self.read_message(seq, position)?;
+        let ttl = MessageTtl::of_header(message.header()).unwrap_or_default();
+        Ok((message.timestamp().nanos(), ttl))
+    }
+
     /// Removes the messages up to `last`, except those that never expire.
     pub(super) fn remove_expired(&mut self, last: u64) -> StoreResult<()> {
         self.removable()?;
@@ -316,8 +333,8 @@ impl FileStore {
             && seq <= last
         {
             start = seq + 1;
-            match self.read_message(seq, position) {
-                Ok(message) if never_expires(&message) => {}
+            match self.time_and_ttl(seq, position) {
+                Ok((_, MessageTtl::Never)) => {}
                 Ok(_) => _ = self.remove_one(seq, Removal::Limit)?,
                 Err(error) if error.is_io() => return Err(error),
                 // Reading a damaged message already accounts for it as lost.
@@ -510,20 +527,13 @@ impl FileStore {
                 continue;
             }
 
-            self.load_block(position)?;
+            self.load_outlines(position)?;
+            let block = &self.blocks[position];
             let mut seq = from;
-            while let Some(live) = self.blocks.get(position).and_then(|b| b.next_live(seq)) {
+            while let Some(live) = block.next_live(seq) {
                 seq = live + 1;
-                let Some(block) = self.blocks.get_mut(position) else { break };
-                let Ok(raw) = block.verified(live) else { continue };
-                if raw.header.is_empty() {
-                    continue;
-                }
-                let Some(bytes) = block.record_bytes(live) else { continue };
-                if let (Some(subject), Some(header)) =
-                    (bytes.get(raw.subject.clone()), bytes.get(raw.header.clone()))
-                {
-                    visit(live, Timestamp::from_nanos(raw.timestamp), subject, header);
+                if let Some(it) = block.outline(live).filter(|it| !it.header.is_empty()) {
+                    visit(live, Timestamp::from_nanos(it.timestamp), it.subject, it.header);
                 }
             }
         }
@@ -539,8 +549,4 @@ impl FileStore {
         self.expiry.disarm();
         self.expiry.arm(&self.config, now, oldest);
     }
-}
-
-fn never_expires(message: &StoredMessage) -> bool {
-    !message.header().is_empty() && MessageTtl::of_header(message.header()) == Ok(MessageTtl::Never)
 }

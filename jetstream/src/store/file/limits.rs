@@ -6,7 +6,6 @@
 
 use super::FileStore;
 use super::append::HeldBefore;
-use super::block::Block;
 use super::record::DEPENDENT_TIME;
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
 use crate::config::DiscardPolicy;
@@ -165,6 +164,16 @@ impl FileStore {
 
     /// Enforces the limit per subject on all subjects, as after it was lowered.
     pub(super) fn enforce_per_subject_everywhere(&mut self) -> StoreResult<()> {
+        self.enforce_on_all_subjects(MAX_REMOVED_SINGLY)
+    }
+
+    /// Removes the replaced messages that recovery has found. No consumer needs to hear of each, so
+    /// this always takes the scan, for which summaries are enough.
+    pub(super) fn enforce_per_subject_at_open(&mut self) -> StoreResult<()> {
+        self.enforce_on_all_subjects(0)
+    }
+
+    fn enforce_on_all_subjects(&mut self, max_singly: u64) -> StoreResult<()> {
         let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
         let mut excess = 0;
         let mut first_block = u32::MAX;
@@ -173,12 +182,14 @@ impl FileStore {
             if info.total > max {
                 excess += info.total - max;
                 first_block = first_block.min(info.first_block);
-                over.push(subject.into());
+                if excess <= max_singly {
+                    over.push(subject.into());
+                }
             }
             true
         });
 
-        if excess > MAX_REMOVED_SINGLY {
+        if excess > max_singly {
             return self.remove_excess(max, excess, first_block);
         }
         for subject in over {
@@ -196,16 +207,15 @@ impl FileStore {
             && let Some((seq, position)) = self.find_next(&SubjectFilter::All, next)?
         {
             let block = &self.blocks[position];
-            if block.index < first_block || self.is_without_excess(block, max) {
+            if block.index < first_block {
                 next = block.last.seq + 1;
                 continue;
             }
 
             next = seq + 1;
-            self.load_block(position)?;
-            let loaded = self.blocks.get(position).and_then(|block| block.loaded.as_ref());
-            let Some(subject) = loaded.and_then(|loaded| loaded.subject_of(seq)) else { continue };
-            if self.subjects.find(subject).is_some_and(|info| info.total > max)
+            self.load_outlines(position)?;
+            let Some(outline) = self.blocks[position].outline(seq) else { continue };
+            if self.subjects.find(outline.subject).is_some_and(|info| info.total > max)
                 && let Some(removed) = self.take_out(seq, Removal::Limit)?
             {
                 messages += 1;
@@ -214,12 +224,5 @@ impl FileStore {
         }
         self.report_many(messages, bytes);
         self.tidy()
-    }
-
-    /// Whether a block need not be loaded: no subject in its summary has more than `max` messages.
-    fn is_without_excess(&self, block: &Block, max: u64) -> bool {
-        let Some(summary) = self.summary_unless_loaded(block) else { return false };
-        let mut held = summary.subjects().filter_map(|(subject, _)| self.subjects.find(subject));
-        held.all(|info| info.total <= max)
     }
 }

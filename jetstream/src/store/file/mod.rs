@@ -24,8 +24,8 @@
 //! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
 //! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space),
 //! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
-//! `summary`, `summaries` (what recovery reads instead of a block), `takeover` (the index of a Go
-//! server).
+//! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
+//! `takeover` (the index of a Go server).
 
 mod append;
 pub mod archive;
@@ -51,6 +51,7 @@ mod index_state;
 mod limits;
 mod lookup;
 mod maintenance;
+mod message_table;
 mod meta;
 mod prefetch;
 mod purge;
@@ -71,6 +72,7 @@ mod subject_index;
 mod subject_totals;
 mod summaries;
 mod summary;
+mod summary_file;
 mod surcharge;
 mod sync;
 mod sync_order;
@@ -426,6 +428,7 @@ impl FileStore {
             None => block.loaded = Some(block::Loaded::whole(content)),
         }
 
+        block.table = None;
         let damage = block.index_and_find_damage();
         let index = block.index;
         self.cache.arm(now);
@@ -530,9 +533,9 @@ impl FileStore {
             }
 
             let block = &self.blocks[position];
-            if let Some(summary) = self.summary_for_counting(block) {
-                for (subject, messages) in summary.subjects() {
-                    add_subject(&mut subjects, subject, messages, block.index);
+            if let Some(listed) = self.listed_subjects(block) {
+                for it in listed.iter() {
+                    add_subject(&mut subjects, it.subject, it.total, block.index);
                 }
                 continue;
             }
@@ -614,6 +617,11 @@ impl FileStore {
         for block in &self.blocks {
             messages += block.messages;
             bytes += block.bytes;
+            assert!(
+                block.table.is_none() || self.maintenance.summaries.has(block.index),
+                "the table of block {} has outlived its summary",
+                block.index
+            );
             if block.is_empty() {
                 assert_eq!(block.first.seq, block.last.seq + 1, "empty block {}", block.index);
                 assert!(block.deleted.is_empty(), "empty block {} has deletes", block.index);

@@ -13,7 +13,7 @@ impl FileStore {
     pub(super) fn load_for(&mut self, access: &Access<'_>) -> StoreResult<()> {
         match access {
             Access::Read(seq) => self.next_message(&SubjectFilter::All, seq.get()).map(drop),
-            Access::Remove(seq) => self.load_for_removal(seq.get()),
+            Access::Remove(seq) => self.load_for_request(seq.get()),
             Access::Sync(seq) if seq.get() <= self.syncs.durable() => Ok(()),
             Access::Sync(_) => {
                 self.meter.spend_slowly(0)?;
@@ -61,13 +61,34 @@ impl FileStore {
         Ok(())
     }
 
-    /// Makes the same choice as [`FileStore::take_out`].
+    /// Prepares a removal by a limit. Admitting the new message may need the block too.
     fn load_for_removal(&mut self, seq: u64) -> StoreResult<()> {
         let Some(position) = self.position_of(seq) else { return Ok(()) };
-        let is_first = self.blocks.get(position).is_some_and(|block| block.first.seq == seq);
-        if is_first || !self.can_read_cold(position, seq) {
+        if !self.removes_cold(position, seq) {
             self.load_block(position)?;
         }
         Ok(())
+    }
+
+    /// Prepares a requested removal, for which a table is enough. After a start, retention asks
+    /// this for every delivered message, and mostly needs only its subject.
+    fn load_for_request(&mut self, seq: u64) -> StoreResult<()> {
+        let Some(position) = self.position_of(seq) else { return Ok(()) };
+        let had_table = self.blocks[position].table.is_some();
+        if had_table || !self.removes_cold(position, seq) {
+            self.load_outlines(position)?;
+        }
+
+        // Consumers in many blocks must not evict each other's tables for ever.
+        let block = &mut self.blocks[position];
+        if !had_table && block.table.is_some() {
+            self.cache.record_miss(block, self.now);
+        }
+        Ok(())
+    }
+
+    /// Whether [`FileStore::take_out`] can do with a read of the one record.
+    fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
+        self.blocks[position].first.seq != seq && self.can_read_cold(position, seq)
     }
 }

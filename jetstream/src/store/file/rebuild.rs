@@ -42,9 +42,6 @@ const MAX_TRAILING_GAP: u64 = 64 << 10;
 /// How many blocks are read ahead.
 const AHEAD: usize = 4;
 
-/// The most removed messages of a block that are read one by one. For more, loading it costs less.
-const MAX_READ_SINGLY: usize = 128;
-
 /// A block's key and whether it has to be replaced.
 pub(super) struct BlockKey {
     pub key: Option<AssetKey>,
@@ -660,33 +657,21 @@ impl FileStore {
         }
     }
 
-    /// Gives the blocks with few of these sorted tombstones the marks from their summaries. A
-    /// removal needs its message's subject and size, and can then read them without the block.
-    fn recall_marks(&mut self, tombstones: &[Tombstone]) {
-        for position in 0..self.blocks.len() {
-            let block = &self.blocks[position];
-            let start = tombstones.partition_point(|it| it.seq < block.first.seq);
-            let end = tombstones.partition_point(|it| it.seq <= block.last.seq);
-            if (1..=MAX_READ_SINGLY).contains(&end.saturating_sub(start))
-                && let Some(summary) = self.summary_unless_loaded(block)
-            {
-                self.blocks[position].marks = summary.into_marks();
-            }
-        }
-    }
-
     fn apply_tombstones(&mut self, tombstones: &mut Vec<Tombstone>) -> StoreResult<()> {
         // Of several tombstones for a sequence, keep the one in the last block.
         tombstones.sort_unstable_by_key(|tombstone| (tombstone.seq, Reverse(tombstone.block)));
         tombstones.dedup_by_key(|tombstone| tombstone.seq);
-        self.recall_marks(tombstones);
 
         for tombstone in tombstones.iter() {
-            let block = self.position_of(tombstone.seq).and_then(|at| self.blocks.get(at));
+            let position = self.position_of(tombstone.seq);
+            let block = position.and_then(|at| self.blocks.get(at));
             let precedes = block.is_some_and(|block| block.index > tombstone.block);
             if let Some(target) = block.map(|block| block.index).filter(|it| *it < tombstone.block)
             {
                 self.reclaimer.pin(tombstone.block, target, 1);
+            }
+            if let Some(position) = position {
+                self.load_outlines(position)?;
             }
             let removed = self.take_out(tombstone.seq, Removal::Replay)?;
             self.lost.sequences.remove(&tombstone.seq);

@@ -608,7 +608,7 @@ impl FileStore {
 
         // Same order as when storing: messages displaced by the per-subject limit must not count
         // against the stream limits, or older messages would be removed in their place.
-        self.enforce_per_subject_everywhere()?;
+        self.enforce_per_subject_at_open()?;
         self.enforce_stream_limits()?;
         self.expire_at_open(now)?;
         self.maintenance.emptied = true;

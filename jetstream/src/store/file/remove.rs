@@ -231,35 +231,13 @@ impl FileStore {
             self.bury_displaced()?;
         }
 
+        let Some((removed, timestamp, ttl)) = self.read_for_removal(seq)? else { return Ok(None) };
         let Some(position) = self.position_of(seq) else { return Ok(None) };
-        // Removing a block's first message needs the next message's timestamp, so the block must be
-        // loaded.
-        let cold = if self.blocks[position].first.seq == seq {
-            None
-        } else {
-            self.read_cold(position, seq)
-        };
-        let (raw, record) = match cold {
-            Some(cold) => (cold.raw, cold.bytes),
-            None => match self.loaded_record(seq)? {
-                Some(found) => found,
-                None => return Ok(None),
-            },
-        };
-
-        let Some(position) = self.position_of(seq) else { return Ok(None) };
-        let subject = record.slice(raw.subject.clone());
-        let ttl = match record.get(raw.header.clone()) {
-            Some(header) if !header.is_empty() && self.expiry.has_ttls() => {
-                MessageTtl::of_header(header).unwrap_or_default()
-            }
-            _ => MessageTtl::Unset,
-        };
-        let len = raw.len as u64;
+        let len = removed.bytes;
 
         if why == Removal::Request {
             // If this rolls the block, the new one is appended, so `position` stays valid.
-            match self.append_tombstone(seq, raw.timestamp) {
+            match self.append_tombstone(seq, timestamp) {
                 Err(error) if error.is_passing() => {
                     if !self.erase_records(&BTreeSet::from([seq]), &mut Unchanged)? {
                         return Err(error);
@@ -301,16 +279,53 @@ impl FileStore {
         let index = block.index;
         self.totals.messages -= 1;
         self.totals.bytes = self.totals.bytes.saturating_sub(len);
-        self.forget_subject(&subject, seq, index);
+        self.forget_subject(&removed.subject, seq, index);
         // A timestamp that cannot be read now is looked up on demand.
         let _ = self.refresh_first_time(position);
         if seq == self.totals.first.seq {
             self.select_first();
         }
 
-        self.expiry.on_removed(seq, raw.timestamp, ttl);
+        self.expiry.on_removed(seq, timestamp, ttl);
         self.index.mark_stale();
-        Ok(Some(RemovedMessage { subject, bytes: len }))
+        Ok(Some(removed))
+    }
+
+    /// The subject, size, timestamp and TTL of a message; `None` if it is absent or damaged.
+    fn read_for_removal(
+        &mut self,
+        seq: u64,
+    ) -> StoreResult<Option<(RemovedMessage, i64, MessageTtl)>> {
+        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        if let Some(outline) = self.blocks[position].listed(seq) {
+            let subject = Bytes::copy_from_slice(outline.subject);
+            let removed = RemovedMessage { subject, bytes: outline.len };
+            return Ok(Some((removed, outline.timestamp, outline.ttl())));
+        }
+
+        // Removing a block's first message needs the next message's timestamp, so the block must be
+        // loaded.
+        let cold = if self.blocks[position].first.seq == seq {
+            None
+        } else {
+            self.read_cold(position, seq)
+        };
+        let (raw, record) = match cold {
+            Some(cold) => (cold.raw, cold.bytes),
+            None => match self.loaded_record(seq)? {
+                Some(found) => found,
+                None => return Ok(None),
+            },
+        };
+
+        let subject = record.slice(raw.subject.clone());
+        let ttl = match record.get(raw.header.clone()) {
+            Some(header) if !header.is_empty() && self.expiry.has_ttls() => {
+                MessageTtl::of_header(header).unwrap_or_default()
+            }
+            _ => MessageTtl::Unset,
+        };
+        Ok(Some((RemovedMessage { subject, bytes: raw.len as u64 }, raw.timestamp, ttl)))
     }
 
     /// The record of a live message, from its block; `None` when it turns out to be damaged.
@@ -386,7 +401,7 @@ impl FileStore {
 
         block.set_empty();
         if block.pending() == 0 {
-            block.loaded = None;
+            block.unload();
         } else {
             // Keep the unwritten bytes loaded, and reindex so that none of their records counts as
             // live.
@@ -410,17 +425,15 @@ impl FileStore {
             return Ok(());
         }
 
-        if block.ttls == 0
-            && let Some(summary) = self.summary_for_counting(block)
-        {
-            for (subject, count) in summary.subjects() {
-                forget_many(&mut self.subjects, subject, count, index);
+        self.forget_ttls(position)?;
+        if let Some(listed) = self.listed_subjects(&self.blocks[position]) {
+            for it in listed.iter() {
+                forget_many(&mut self.subjects, it.subject, it.total, index);
             }
             return Ok(());
         }
 
         self.load_block(position)?;
-        self.forget_ttls(position);
         if let Some(loaded) = &mut self.blocks[position].loaded {
             let subjects = &mut self.subjects;
             loaded.visit_subjects(|subject, count| forget_many(subjects, subject, count, index));
@@ -428,23 +441,22 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes a loaded block's messages from the TTL wheel.
-    fn forget_ttls(&mut self, position: usize) {
-        let block = &self.blocks[position];
-        if block.ttls == 0 || !self.expiry.has_ttls() {
-            return;
+    /// Removes a block's messages from the TTL wheel.
+    fn forget_ttls(&mut self, position: usize) -> StoreResult<()> {
+        if self.blocks[position].ttls == 0 || !self.expiry.has_ttls() {
+            return Ok(());
         }
+
+        self.load_outlines(position)?;
+        let block = &self.blocks[position];
         let mut next = block.next_live(block.first.seq);
         while let Some(seq) = next {
-            if let Some(record) = block.record_bytes(seq)
-                && let Ok(raw) = RawRecord::parse(record)
-                && let Some(header) = record.get(raw.header)
-                && let Ok(ttl) = MessageTtl::of_header(header)
-            {
-                self.expiry.on_removed(seq, raw.timestamp, ttl);
+            if let Some(outline) = block.outline(seq) {
+                self.expiry.on_removed(seq, outline.timestamp, outline.ttl());
             }
             next = block.next_live(seq + 1);
         }
+        Ok(())
     }
 
     /// Whether a block file may hold displaced messages without tombstones.

@@ -113,8 +113,15 @@ impl FileStore {
             if self.blocks[position].last.seq < from {
                 continue;
             }
-            self.load_block(position)?;
+            self.load_outlines(position)?;
             let Some(block) = self.blocks.get_mut(position) else { break };
+            if let Some(table) = &block.table {
+                for outline in table.outlines(from) {
+                    self.sources.record(outline.header, Timestamp::from_nanos(outline.timestamp));
+                }
+                continue;
+            }
+
             let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
             let sources = &mut self.sources;
             each_record(&content, &block.hash, |raw, bytes| {

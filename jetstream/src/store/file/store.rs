@@ -188,6 +188,9 @@ impl Store for FileStore {
         self.check_open()?;
         let seq = sequence.get();
         let Some(position) = self.position_of(seq) else { return Ok(None) };
+        if let Some(outline) = self.blocks[position].listed(seq) {
+            return Ok(Some(Bytes::copy_from_slice(outline.subject)));
+        }
         Ok(Some(self.read_message(seq, position)?.subject_bytes()))
     }
 

@@ -15,22 +15,22 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use super::FileStore;
 use super::block::{Block, Mark};
 use super::block_scan::{BlockScan, Findings, Tombstone};
 use super::encryption::AssetKey;
 use super::files::{SUMMARY_SUFFIX, disk_error, numbers_of, read_block};
+use super::index_db::IndexedSubjects;
+use super::lookup::LOADED_DISCOUNT;
+use super::message_table::MessageTable;
 use super::rebuild::Source;
 use super::record::{NamedHash, trailing_checksum};
 use super::summary::Summary;
-use super::{FileStore, MAX_BLOCK_SIZE};
+use super::summary_file::{self, Part};
 use crate::disk::{DirEntry, if_exists, remove_file_if_exists, write_new};
-use crate::store::error::StoreResult;
+use crate::store::error::{StoreError, StoreResult};
 use crate::util::clock::ClockStep;
 
-/// A summary may take a quarter of its block's space, within these bounds. A longer one saves
-/// little, and is not written.
-const MIN_ALLOWED_BYTES: u64 = 4 << 10;
-const MAX_ALLOWED_BYTES: u64 = MAX_BLOCK_SIZE / 4;
 /// The blocks that one tick sums up, after which the stream gets its store back.
 const BLOCKS_PER_TICK: usize = 4;
 /// The pause after each block of the backlog, which leaves the disk and the store to clients.
@@ -104,12 +104,10 @@ impl Source<'_> {
         number: u32,
         key: Option<AssetKey>,
     ) -> io::Result<Option<Summary>> {
-        let path = self.paths.summary(number);
-        if self.disk.metadata(&path)?.len > MAX_ALLOWED_BYTES {
-            return Ok(None);
-        }
         let hash = NamedHash::for_block(self.stream, number);
-        Ok(Summary::open(&self.disk.read(&path)?, number, hash, key))
+        let block = Block::new(number, hash, key, Mark::default());
+        let head = summary_file::read(self.disk, &self.paths.summary(number), Part::Head, &block)?;
+        Ok(head.and_then(|head| Summary::decode(&head, block)))
     }
 
     /// The summary of a block, if it has one that agrees with its file. In any other case, errors
@@ -124,10 +122,49 @@ impl Source<'_> {
 }
 
 impl FileStore {
-    /// The summary of a block, if that spares loading it to count its subjects: none of its messages
-    /// has been removed.
-    pub(super) fn summary_for_counting(&self, block: &Block) -> Option<Summary> {
-        self.summary_unless_loaded(block).filter(|it| it.block().messages == block.messages)
+    /// Makes [`Block::outline`] know all live messages of a block. Loads the block itself only if
+    /// it has no valid table.
+    pub(super) fn load_outlines(&mut self, position: usize) -> StoreResult<()> {
+        let block = self.blocks.get(position).ok_or(StoreError::NoMessageBlock)?;
+        if block.table.is_none() {
+            if block.is_loaded() || !self.maintenance.summaries.has(block.index) {
+                return self.load_block(position);
+            }
+            self.meter.spend_slowly(block.raw_len / LOADED_DISCOUNT)?;
+            let summary = self.summary_unless_loaded(block);
+            let table = summary.as_ref().and_then(|summary| self.read_table(summary, block));
+            let Some((summary, table)) = summary.zip(table) else {
+                return self.load_block(position);
+            };
+
+            let block = &mut self.blocks[position];
+            block.table = Some(Box::new(table));
+            block.marks = summary.into_marks();
+            self.cache.arm(self.now);
+            self.cache.shrink(&mut self.blocks, position, self.now);
+        }
+        self.cache.record_read(&mut self.blocks[position], self.now);
+        Ok(())
+    }
+
+    /// The live messages of a block by subject, if its summary spares loading it.
+    pub(super) fn listed_subjects(&self, block: &Block) -> Option<IndexedSubjects> {
+        if let Some(table) = &block.table {
+            return Some(table.live_subjects(block));
+        }
+        let summary = self.summary_unless_loaded(block)?;
+        if summary.block().messages == block.messages {
+            return Some(summary.into_subjects());
+        }
+        Some(self.read_table(&summary, block)?.live_subjects(block))
+    }
+
+    /// The table of a block's valid summary. Without one, also after an error, the caller reads
+    /// the block itself.
+    fn read_table(&self, summary: &Summary, block: &Block) -> Option<MessageTable> {
+        let path = self.paths.summary(block.index);
+        let content = summary_file::read(self.disk.as_ref(), &path, Part::Table, block).ok()??;
+        summary.decode_table(&content).filter(|table| table.covers(block))
     }
 
     /// The valid summary of a block that is not in memory.
@@ -224,7 +261,7 @@ impl FileStore {
 
     /// Durably removes the summaries of these blocks. Call this before their files change.
     pub(super) fn discard_summaries(&mut self, blocks: &[u32]) -> StoreResult<()> {
-        let summaries = &mut self.maintenance.summaries;
+        let summaries = &self.maintenance.summaries;
         let present = Vec::from_iter(blocks.iter().copied().filter(|index| summaries.has(*index)));
         if present.is_empty() {
             return Ok(());
@@ -238,8 +275,11 @@ impl FileStore {
         }
 
         for index in present {
-            summaries.on_disk.remove(&index);
-            summaries.backlog.insert(index);
+            self.maintenance.summaries.on_disk.remove(&index);
+            self.maintenance.summaries.backlog.insert(index);
+            if let Some(position) = self.position_of_block(index) {
+                self.blocks[position].table = None;
+            }
         }
         Ok(())
     }
@@ -295,10 +335,7 @@ impl FileStore {
         let block = &self.blocks[position];
         let file_len = self.disk.metadata(&self.paths.block(block.index))?.len;
         let Some(summary) = self.sum_up(block, file_len)? else { return Ok(()) };
-        let file = summary.seal(self.random.as_mut());
-        if file.len() as u64 > (file_len / 4).clamp(MIN_ALLOWED_BYTES, MAX_ALLOWED_BYTES) {
-            return Ok(());
-        }
+        let Some(file) = summary.seal(self.random.as_mut()) else { return Ok(()) };
 
         // Even a write that fails may leave the file.
         self.maintenance.summaries.on_disk.insert(block.index);
@@ -325,6 +362,8 @@ impl FileStore {
 
         let mut findings = Findings::default();
         let mut scan = BlockScan::new(&[], block.index, block.hash.clone(), Mark::default());
+        // A log has no subjects or timers, and loses entries only at its ends.
+        scan.outlines = (!self.is_log).then(Vec::new);
         for piece in &pieces {
             scan.take_all(piece, &mut findings);
         }

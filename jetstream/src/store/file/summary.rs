@@ -7,8 +7,9 @@
 //! uvarint tombstones { varint sequence - previous | varint time - previous }
 //! uvarint marks { uvarint offset - previous | uvarint sequence - previous }
 //! the content of an index file for this block alone
-//! 8 bytes HighwayHash-64 of all before, which is sealed if the block has a key
 //! ```
+//! That is the head of its file (`summary_file`), in which a [`MessageTable`] follows.
+//!
 //! A summary describes the file, not the stream: it also counts messages that were removed since.
 //! `summaries` has the rules for when one exists.
 
@@ -18,16 +19,17 @@ use std::path::Path;
 
 use super::block::{Block, Mark};
 use super::block_scan::{BlockScan, Findings, Tombstone};
-use super::encryption::AssetKey;
 use super::files::MAX_BLOCK_CONTENT;
 use super::index_db::{IndexFile, IndexedBlock, IndexedSubject, IndexedSubjects};
+use super::message_table::MessageTable;
 use super::point_read::Marks;
-use super::record::{CHECKSUM_LEN, MAX_SEQUENCE, NamedHash};
+use super::record::{CHECKSUM_LEN, MAX_SEQUENCE};
+use super::summary_file;
 use crate::disk::{Disk, OpenMode, read_full_at};
 use crate::store::RandomSource;
 use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 const COMPRESSED: u8 = 1;
 const WITHOUT_IDS: u8 = 2;
 
@@ -38,6 +40,8 @@ pub(super) struct Summary {
     findings: Findings,
     subjects: IndexedSubjects,
     marks: Marks,
+    /// The encoded table of a summary that is yet to be written.
+    table: Option<Vec<u8>>,
 }
 
 impl Summary {
@@ -45,13 +49,17 @@ impl Summary {
     pub(super) fn new(scan: BlockScan<'_>, findings: Findings, file_len: u64) -> Summary {
         let mut places = HashMap::with_hasher(ahash::RandomState::new());
         let mut counts: Vec<(&[u8], u64)> = Vec::new();
+        let mut place_of_each = Vec::with_capacity(scan.subjects.len());
         for run in scan.subjects.chunk_by(|a, b| a == b) {
             let place = *places.entry(run[0]).or_insert(counts.len());
             if place == counts.len() {
                 counts.push((run[0], 0));
             }
             counts[place].1 += run.len() as u64;
+            place_of_each.extend(std::iter::repeat_n(place, run.len()));
         }
+        let outlines = scan.outlines.as_deref();
+        let table = outlines.and_then(|outlines| MessageTable::encode(outlines, &place_of_each));
 
         let mut subjects = IndexedSubjects::default();
         for (subject, total) in counts {
@@ -59,7 +67,7 @@ impl Summary {
         }
         // A compressed file can only be read as a whole.
         let marks = if scan.block.sealed { Marks::default() } else { scan.marks };
-        Summary { file_len, block: scan.block, findings, subjects, marks }
+        Summary { file_len, block: scan.block, findings, subjects, marks, table }
     }
 
     /// The block as it is before any tombstone or limit is applied.
@@ -70,6 +78,16 @@ impl Summary {
     /// Each subject of the block, with the number of its messages.
     pub(super) fn subjects(&self) -> impl Iterator<Item = (&[u8], u64)> {
         self.subjects.iter().map(|it| (it.subject, it.total))
+    }
+
+    /// The list behind [`Summary::subjects`].
+    pub(super) fn into_subjects(self) -> IndexedSubjects {
+        self.subjects
+    }
+
+    /// Decodes the table that follows this head in its file.
+    pub(super) fn decode_table(&self, content: &[u8]) -> Option<MessageTable> {
+        MessageTable::decode(content, &self.block, &self.subjects)
     }
 
     /// The block, and what its records mean for the whole stream.
@@ -96,9 +114,9 @@ impl Summary {
         Ok(checksum == self.block.last_checksum)
     }
 
-    /// The content of the summary's file.
-    pub(super) fn seal(self, random: &mut dyn RandomSource) -> Vec<u8> {
-        let Summary { file_len, block, findings, subjects, marks } = self;
+    /// The content of the summary's file; `None` if it is too long to be worth writing.
+    pub(super) fn seal(self, random: &mut dyn RandomSource) -> Option<Vec<u8>> {
+        let Summary { file_len, block, findings, subjects, marks, table } = self;
         let compressed = if block.sealed { COMPRESSED } else { 0 };
         let without_ids = if block.is_without_ids { WITHOUT_IDS } else { 0 };
         let mut out = vec![VERSION, compressed | without_ids];
@@ -117,34 +135,12 @@ impl Summary {
         marks.encode(&mut out);
         out.extend(index_of(&block, subjects).encode());
 
-        if let Some(key) = &block.key {
-            out = key.seal(&out, &mut |bytes| random.fill(bytes));
-        }
-        let sum = block.hash.sum(&out);
-        out.extend_from_slice(&sum);
-        out
+        summary_file::build(&out, table.as_deref(), &block, file_len, random)
     }
 
-    /// Reads the summary file of block `number`. Returns `None` if it is torn, damaged, of another
-    /// version, or not that of this block and key.
-    pub(super) fn open(
-        file: &[u8],
-        number: u32,
-        hash: NamedHash,
-        key: Option<AssetKey>,
-    ) -> Option<Summary> {
-        let (content, sum) = file.split_last_chunk::<CHECKSUM_LEN>()?;
-        if hash.sum(content) != *sum {
-            return None;
-        }
-        let block = Block::new(number, hash, key, Mark::default());
-        match &block.key {
-            None => Summary::decode(content, block),
-            Some(key) => Summary::decode(&key.open(content).ok()?, block),
-        }
-    }
-
-    fn decode(content: &[u8], mut block: Block) -> Option<Summary> {
+    /// Decodes the head of a summary file into a new `block`. Returns `None` if it is of another
+    /// version, or impossible.
+    pub(super) fn decode(content: &[u8], mut block: Block) -> Option<Summary> {
         let (&[VERSION, flags], mut rest) = content.split_first_chunk::<2>()? else { return None };
         let input = &mut rest;
         block.sealed = flags & COMPRESSED != 0;
@@ -189,6 +185,7 @@ impl Summary {
             findings,
             subjects: index.subjects,
             marks,
+            table: None,
         })
     }
 }

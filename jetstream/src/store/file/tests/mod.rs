@@ -18,6 +18,7 @@ mod removal;
 mod restart;
 mod sources;
 mod space;
+mod start_reads;
 mod summaries;
 mod takeover;
 mod timed;

@@ -3,10 +3,12 @@
 use super::*;
 use crate::disk::Fault;
 use crate::store::error::StoreResult;
+use crate::store::file::block::{Block, Mark};
 use crate::store::file::files::SUMMARY_SUFFIX;
 use crate::store::file::full_disk::Unchanged;
 use crate::store::file::record::NamedHash;
 use crate::store::file::summary::Summary;
+use crate::store::file::summary_file::{self, Part};
 use crate::util::varint::put_uvarint;
 
 const WITH_ID: &str = "NATS/1.0\r\nNats-Msg-Id: one\r\n\r\n";
@@ -31,12 +33,39 @@ impl Rig {
                     it.is_without_ids,
                 )
             }));
-            (blocks, copy.store().index_content(), copy.state(), copy.all(), copy.opened)
+            let timers = copy.timers_and_sources();
+            (blocks, timers, copy.store().index_content(), copy.state(), copy.all(), copy.opened)
         };
         if !summaries.is_empty() {
             assert_eq!(recover_without(&[]), recover_without(&summaries), "{context}");
         }
         summaries.len()
+    }
+
+    /// The TTLs, the schedules and the positions in sources, as their files would have them.
+    pub(super) fn timers_and_sources(&mut self) -> [Option<Vec<u8>>; 3] {
+        let store = self.store();
+        [
+            store.expiry.ttls.as_ref().map(|it| it.encode(0)),
+            store.expiry.schedules.as_ref().map(|it| it.encode(0)),
+            store.sources_content(),
+        ]
+    }
+
+    /// A part of a block's summary, if that can be read without a key.
+    fn summary_part(&self, number: u32, part: Part) -> Option<Vec<u8>> {
+        let path = self.file(&format!("{number}{SUMMARY_SUFFIX}"));
+        summary_file::read(&self.disk, &path, part, &new_block(number)).ok()?
+    }
+
+    /// Replaces a part of a block's summary, with a correct checksum.
+    fn forge_summary(&self, number: u32, part: Part, content: &[u8]) {
+        let [head, table] = [Part::Head, Part::Table].map(|it| {
+            if it == part { content.to_vec() } else { self.summary_part(number, it).unwrap() }
+        });
+        let block = new_block(number);
+        let file = summary_file::build(&head, Some(&table[..]), &block, 0, &mut TestRandom(1));
+        self.write_file(&format!("{number}{SUMMARY_SUFFIX}"), &file.unwrap());
     }
 
     /// A closed store on a copy of the disk.
@@ -46,24 +75,23 @@ impl Rig {
     }
 
     /// Syncs, and gives the store the time to sum up its blocks but not to write its index file.
-    fn sum_up(&mut self) {
+    pub(super) fn sum_up(&mut self) {
         self.store().sync().unwrap();
         for _ in 0..self.store().blocks.len() {
             self.tick_after(0.11);
         }
     }
 
-    fn bytes_read_by(&mut self, work: impl FnOnce(&mut Rig)) -> u64 {
+    pub(super) fn bytes_read_by(&mut self, work: impl FnOnce(&mut Rig)) -> u64 {
         let before = self.disk.bytes_read();
         work(self);
         self.disk.bytes_read() - before
     }
 
     fn any_file_has(&self, text: &str) -> bool {
-        let has = |path: &PathBuf| {
-            memchr::memmem::find(&self.disk.read(path).unwrap(), text.as_bytes()).is_some()
-        };
-        self.disk.file_paths().iter().any(has)
+        let files = self.disk.file_paths().into_iter().map(|path| self.disk.read(&path).unwrap());
+        let heads = (1..=10).filter_map(|number| self.summary_part(number, Part::Head));
+        files.chain(heads).any(|bytes| memchr::memmem::find(&bytes, text.as_bytes()).is_some())
     }
 
     fn lost(&mut self) -> Vec<u64> {
@@ -73,6 +101,10 @@ impl Rig {
     fn has_reported_a_loss(&self) -> bool {
         self.opened.iter().any(|effect| matches!(effect, StoreEffect::Unreadable { .. }))
     }
+}
+
+fn new_block(number: u32) -> Block {
+    Block::new(number, NamedHash::for_block("S", number), None, Mark::default())
 }
 
 /// Stores 48 messages of 50 bytes, each on its own subject, and sums them up.
@@ -117,7 +149,7 @@ fn neither_a_start_nor_a_truncation_reads_the_closed_blocks() {
 }
 
 #[test]
-fn a_partial_purge_reads_only_the_blocks_that_have_changed() {
+fn a_partial_purge_reads_no_block_that_goes_as_a_whole() {
     let mut rig = Rig::small(10_000, |_| {});
     for number in 0..100 {
         rig.put(["odd", "even"][number % 2], &"x".repeat(2_400));
@@ -126,9 +158,9 @@ fn a_partial_purge_reads_only_the_blocks_that_have_changed() {
     rig.sum_up();
     rig.unload();
 
-    // Of the 22 blocks that go, only the second has to be read.
+    // Of the 22 blocks that go, only the second needs its table.
     let read = rig.bytes_read_by(|rig| assert_eq!(rig.store().compact(seq(89)), Ok(87)));
-    assert!(read < 20_000, "{read} bytes");
+    assert!(read < 10_000, "{read} bytes");
     let totals = rig.store().subjects_totals(b">").unwrap();
     assert_eq!(Vec::from_iter(totals.iter().map(|(_, messages)| *messages)), [6, 6]);
 
@@ -206,10 +238,11 @@ fn a_summary_that_is_damaged_or_of_other_content_is_not_used() {
     assert_eq!(other.read_file("2.blk").len(), block.len());
 
     let mut flipped = summary.clone();
-    flipped[summary.len() / 2] ^= 1;
+    flipped[20] ^= 1;
     for (name, content) in [
         ("2.summary.fss", flipped),
         ("2.summary.fss", Vec::new()),
+        ("2.summary.fss", summary[..summary.len() - 1].to_vec()),
         ("2.summary.fss", origin.read_file("3.summary.fss")),
         ("2.blk", [&block[..], &block[200..]].concat()),
         ("2.blk", other.read_file("2.blk")),
@@ -225,16 +258,39 @@ fn a_summary_that_is_damaged_or_of_other_content_is_not_used() {
 #[test]
 fn no_forged_summary_breaks_the_invariants_of_a_store() {
     let origin = filled();
-    let summary = origin.read_file("2.summary.fss");
-    for at in 0..summary.len() - 8 {
+    let head = origin.summary_part(2, Part::Head).unwrap();
+    for at in 0..head.len() {
         for byte in [0, 0x7f, 0xff] {
-            let mut forged = summary[..summary.len() - 8].to_vec();
+            let mut forged = head.clone();
             forged[at] = byte;
-            forged.extend(NamedHash::for_block("S", 2).sum(&forged));
             let mut rig = origin.fork(1);
-            rig.write_file("2.summary.fss", &forged);
+            rig.forge_summary(2, Part::Head, &forged);
             rig.open();
             assert_eq!(rig.sequences().len(), 48, "byte {at} is {byte}");
+        }
+    }
+}
+
+#[test]
+fn no_damaged_or_forged_table_changes_what_a_tombstone_removes() {
+    let mut origin = with_tombstone();
+    let expected = (origin.state(), origin.all());
+
+    let damaged = origin.fork(1);
+    let mut file = damaged.read_file("2.summary.fss");
+    *file.last_mut().unwrap() ^= 1;
+    damaged.write_file("2.summary.fss", &file);
+    damaged.assert_same_without_summaries("a damaged table");
+
+    let table = origin.summary_part(2, Part::Table).unwrap();
+    for at in 0..table.len() {
+        for byte in [0, 1, 2, 0x7f, 0xff] {
+            let mut forged = table.clone();
+            forged[at] = byte;
+            let mut rig = origin.fork(1);
+            rig.forge_summary(2, Part::Table, &forged);
+            rig.open();
+            assert_eq!((rig.state(), rig.all()), expected, "byte {at} is {byte}");
         }
     }
 }
@@ -246,13 +302,12 @@ fn no_mutated_summary_makes_a_store_fail_or_serve_what_was_not_stored() {
     let rounds = std::env::var("SUMMARY_MUTATIONS").map_or(2_000, |text| text.parse().unwrap());
     let stored = filled().all();
     let origin = with_tombstone();
-    let summary = origin.read_file("10.summary.fss");
-    let hash = NamedHash::for_block("S", 10);
+    let head = origin.summary_part(10, Part::Head).unwrap();
 
     let mut accepted = 0;
     for seed in 0..rounds {
         let mut random = TestRandom(seed);
-        let mut forged = summary[..summary.len() - 8].to_vec();
+        let mut forged = head.clone();
         for _ in 0..=random.below(3) {
             let mut number = Vec::new();
             put_uvarint(&mut number, random.next() >> random.below(64));
@@ -260,14 +315,13 @@ fn no_mutated_summary_makes_a_store_fail_or_serve_what_was_not_stored() {
             let end = forged.len().min(start + random.below(3) as usize);
             forged = [&forged[..start], &number[..], &forged[end..]].concat();
         }
-        forged.extend(hash.sum(&forged));
-        if Summary::open(&forged, 10, hash.clone(), None).is_none() {
+        if Summary::decode(&forged, new_block(10)).is_none() {
             continue;
         }
 
         accepted += 1;
         let mut rig = origin.fork(1);
-        rig.write_file("10.summary.fss", &forged);
+        rig.forge_summary(10, Part::Head, &forged);
         rig.open();
         let is_stored = |message: &(u64, _, _, _)| message.0 == 49 || stored.contains(message);
         assert!(rig.all().iter().all(is_stored), "seed {seed}");
@@ -458,8 +512,7 @@ fn bucket_with_distant_versions(history: i64) -> Rig {
 }
 
 #[test]
-fn a_start_reads_only_the_blocks_with_replaced_values() {
-    // Few are looked up one by one, and many in a scan.
+fn a_start_reads_no_blocks_between_the_values_of_a_key() {
     for hundreds in [1, 11] {
         let mut rig = bucket_with_distant_versions(1);
         for round in 0..hundreds {
