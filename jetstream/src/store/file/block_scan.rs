@@ -45,8 +45,11 @@ impl Findings {
     }
 
     /// Adds the findings of an undamaged block whose first sequence follows all earlier blocks.
-    pub(super) fn append(&mut self, of_block: Findings, first: u64) {
-        if let Some((before, bytes)) = self.open_damage.take() {
+    /// A block with only tombstones has no `first`.
+    pub(super) fn append(&mut self, of_block: Findings, first: Option<u64>) {
+        if let Some(first) = first
+            && let Some((before, bytes)) = self.open_damage.take()
+        {
             self.damage_between(before, first, bytes);
         }
         self.tombstones.extend(of_block.tombstones);
@@ -119,7 +122,7 @@ impl<'a> BlockScan<'a> {
 
     /// Whether the block is sound, and means the same whatever the blocks before it hold.
     pub(super) fn is_ordinary(&self) -> bool {
-        self.damaged_bytes == 0 && !self.depends && self.first_in_file.is_some()
+        self.damaged_bytes == 0 && !self.depends && self.records > 0
     }
 
     pub(super) fn take(&mut self, item: ScanItem<'_>, findings: &mut Findings) {

@@ -234,6 +234,10 @@ impl FileStore {
         block.displaced.clear();
         self.reclaimer.record_clean(block);
         self.maintenance.compress.remove(&block.index);
+        if !is_last {
+            // A busy bucket rewrites blocks faster than the backlog of summaries is worked off.
+            self.maintenance.summaries.close_block(block.index);
+        }
         self.maintenance.emptied = true;
         self.sync_names()
     }

@@ -65,6 +65,13 @@ struct ScannedBlock {
     is_from_summary: bool,
 }
 
+impl ScannedBlock {
+    /// The first sequence that the block's file gives out; `None` if it has only tombstones.
+    fn first(&self) -> Option<u64> {
+        (self.block.last.seq > 0).then_some(self.block.file_first)
+    }
+}
+
 impl Source<'_> {
     /// The key of a block: `None` inside when blocks are not encrypted. `Ok(None)` when its key
     /// file cannot be opened.
@@ -166,11 +173,17 @@ impl FileStore {
         for (number, ordinary) in numbers.iter().zip(ordinary) {
             let is_last = numbers.last() == Some(number);
             match ordinary {
-                Some(read) if read.block.file_first > before.seq => {
+                Some(mut read) if read.first().is_none_or(|first| first > before.seq) => {
                     if read.is_from_summary && !is_last {
                         unused.remove(number);
                     }
-                    findings.append(read.findings, read.block.file_first);
+                    let first = read.first();
+                    if first.is_none() {
+                        read.block.last = before;
+                        read.block.file_first = before.seq + 1;
+                        read.block.set_empty();
+                    }
+                    findings.append(read.findings, first);
                     self.blocks.push_back(read.block);
                 }
                 read => {

@@ -43,7 +43,7 @@ pub(super) struct Summaries {
     min_blocks: usize,
     /// The blocks that may have a file, whole or not.
     on_disk: BTreeSet<u32>,
-    /// Blocks that have just been filled. Their summaries must keep up with the writer.
+    /// Blocks that have just been filled or compacted. Their summaries must keep up with the writer.
     closed: BTreeSet<u32>,
     /// Blocks that were found without a summary, or have changed.
     backlog: BTreeSet<u32>,
@@ -68,7 +68,7 @@ impl Summaries {
         self.on_disk.iter().copied()
     }
 
-    /// Records that a block is no longer the last one.
+    /// Records that a block is no longer the last one, or was compacted.
     pub(super) fn close_block(&mut self, index: u32) {
         self.closed.insert(index);
     }

@@ -595,3 +595,30 @@ fn damage_that_is_met_in_summing_up_a_block_is_a_loss() {
     rig.sum_up();
     assert_eq!(rig.lost(), [47]);
 }
+
+#[test]
+fn blocks_with_only_tombstones_get_summaries() {
+    let mut rig = filled();
+    for number in (1..=48).filter(|number| number % 5 < 2) {
+        assert!(rig.remove(number));
+    }
+    rig.roll();
+    rig.sum_up();
+    let closed = rig.store().blocks.len() - 1;
+    assert!(closed > 10);
+    assert_eq!(rig.assert_same_without_summaries("tombstones"), closed);
+
+    let state = rig.state();
+    rig.kill_after_sync();
+    assert_eq!(rig.state(), state);
+}
+
+#[test]
+fn compacted_blocks_get_their_summaries_without_a_pause() {
+    let mut rig = filled();
+    for position in 0..3 {
+        rig.store().rewrite_live(position).unwrap();
+    }
+    rig.tick_after(0.0);
+    assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 9);
+}
