@@ -487,6 +487,17 @@ pub trait Store: Send {
         Some((start, StreamSequence::new(u64::MAX)))
     }
 
+    /// The first and last sequence of the last span, up to `start`, that may have a message from a
+    /// wanted source. `None` if there is none. `is_wanted` gets a header, and must judge only by
+    /// which source that names.
+    fn previous_span_from_source(
+        &self,
+        start: StreamSequence,
+        _is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Option<(StreamSequence, StreamSequence)> {
+        Some((StreamSequence::ZERO, start))
+    }
+
     /// The last matching message at or before `start`.
     fn load_previous(
         &mut self,

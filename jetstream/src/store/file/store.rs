@@ -168,6 +168,15 @@ impl Store for FileStore {
         Some((first.into(), last.into()))
     }
 
+    fn previous_span_from_source(
+        &self,
+        start: StreamSequence,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Option<(StreamSequence, StreamSequence)> {
+        let (first, last) = self.previous_block_from_source(start.get(), is_wanted)?.into_inner();
+        Some((first.into(), last.into()))
+    }
+
     fn load_previous(
         &mut self,
         filter: &SubjectFilter,

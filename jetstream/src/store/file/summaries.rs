@@ -384,6 +384,29 @@ impl FileStore {
         Ok(Some(Summary::new(scan, findings, file_len)))
     }
 
+    /// The sequences, up to `start`, of the last block that may have a message from a wanted source.
+    pub(super) fn previous_block_from_source(
+        &self,
+        start: u64,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Option<RangeInclusive<u64>> {
+        if self.lost_range().is_some() {
+            // The search must fail at a message that awaits its repair.
+            return Some(0..=start);
+        }
+
+        let may_have = |block: &Block| {
+            let summary = self.source().summary_of(block.index, block.key.as_ref());
+            let table = summary.and_then(|summary| self.read_table(&summary, block));
+            table.is_none_or(|table| table.outlines(0).any(|it| is_wanted(it.header)))
+        };
+        let block = self
+            .blocks
+            .iter()
+            .rfind(|it| !it.is_empty() && it.first.seq <= start && may_have(it))?;
+        Some(block.first.seq..=block.last.seq.min(start))
+    }
+
     /// The sequences, from `start` on, of the first block that may have a message with an id.
     pub(super) fn next_block_with_ids(&self, start: u64) -> Option<RangeInclusive<u64>> {
         let has_none = |block: &Block| {

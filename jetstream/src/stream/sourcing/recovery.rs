@@ -8,7 +8,9 @@ use crate::headers;
 use crate::store::Lookup;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
+use crate::store::source_positions::{SourcePosition, SourcePositions};
 use crate::stream::Stream;
+use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use sublist::transform::transform_untokenize;
 
@@ -40,6 +42,15 @@ fn destination_filter(destination: &str) -> Vec<u8> {
         filter.extend_from_slice(token);
     }
     filter
+}
+
+/// The source that a stored message's header names, and the message's position in it.
+fn stored_from(header: &[u8], known: &SourcePositions) -> Option<(StoredFrom, SourcePosition)> {
+    let (mut from, position) = read_source_header(headers::value(header, headers::STREAM_SOURCE)?)?;
+    if let StoredFrom::Source(name) = &mut from {
+        *name = known.full_name(name);
+    }
+    Some((from, position))
 }
 
 fn is_of_link(from: &StoredFrom, link: &Link) -> bool {
@@ -75,11 +86,7 @@ pub(super) fn has_sourced_since(
         && message.timestamp() >= time
     {
         next = message.sequence().previous();
-        let value = headers::value(message.header(), headers::STREAM_SOURCE);
-        let Some((mut from, _)) = value.and_then(read_source_header) else { continue };
-        if let StoredFrom::Source(name) = &mut from {
-            *name = known.full_name(name);
-        }
+        let Some((from, _)) = stored_from(message.header(), &known) else { continue };
         if is_of_link(&from, link) {
             return Ok(true);
         }
@@ -107,23 +114,31 @@ impl Stream {
 
         let mut next = self.last_sequence;
         let mut filter = self.filter_for(&wanted);
+        let mut span_start = StreamSequence::new(u64::MAX);
         while !wanted.is_empty() && !next.is_zero() {
+            // A source that has never sent a message would have the whole stream read.
+            if next < span_start {
+                let is_wanted = |header: &[u8]| {
+                    let Some((from, _)) = stored_from(header, &known) else { return false };
+                    let mut links = wanted.iter().filter_map(|number| self.sourcing.link(*number));
+                    links.any(|link| is_of_link(&from, link))
+                };
+                let Some(span) = self.store.previous_span_from_source(next, &is_wanted) else {
+                    break;
+                };
+                (span_start, next) = span;
+            }
+
             let message = match self.store.load_previous(&filter, next) {
                 Ok(Lookup::Found(message)) => message,
                 Ok(Lookup::Exhausted(_)) => break,
                 Err(error) => return self.postpone_positions(&wanted, &error),
             };
             next = message.sequence().previous();
-            let Some((mut from, mut position)) =
-                headers::value(message.header(), headers::STREAM_SOURCE)
-                    .and_then(read_source_header)
-            else {
+            let Some((from, mut position)) = stored_from(message.header(), &known) else {
                 continue;
             };
             position.stored = message.timestamp();
-            if let StoredFrom::Source(name) = &mut from {
-                *name = known.full_name(name);
-            }
 
             let before = wanted.len();
             wanted.retain(|number| {

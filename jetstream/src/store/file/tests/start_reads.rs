@@ -112,6 +112,19 @@ fn a_stream_with_sources() {
 }
 
 #[test]
+fn the_search_for_a_source_passes_the_blocks_without_it() {
+    let mut rig = sourced();
+    restart(&mut rig);
+    let is_wanted = |header: &[u8]| memchr::memmem::find(header, b": B ").is_some();
+    let read = rig.bytes_read_by(|rig| {
+        let span = rig.store().previous_span_from_source(seq(MESSAGES), &is_wanted);
+        assert_eq!(span, Some((seq(91), seq(105))));
+        assert_eq!(rig.store().previous_span_from_source(seq(90), &is_wanted), None);
+    });
+    assert!(read < TWENTIETH, "{read} bytes");
+}
+
+#[test]
 fn a_stream_that_has_aged_meanwhile() {
     let mut rig = Rig::small(BLOCK_BYTES, |config| config.max_age = 60 * SECOND);
     fill(&mut rig, 2, |number| if number == 99 { "Nats-TTL: never".into() } else { plain(number) });
