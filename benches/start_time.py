@@ -4,6 +4,8 @@
     cargo build --release -p nats-server -p loadgen
     benches/start_time.py target/release/nats-server --gigabytes 10
     benches/start_time.py target/release/nats-server --keys 5000000
+    benches/start_time.py target/release/nats-server --keys 2500000 --size 4000 --overwrite 20
+    benches/start_time.py target/release/nats-server --gigabytes 10 --ttl 24h
 
 The kill follows the filling at once. Bytes read are `rchar`, which includes the page cache. A server may put off work
 until it is asked, so the figures are given again after a get and a publish. The exit code is 1 if a message is missing.
@@ -11,6 +13,7 @@ until it is asked, so the figures are given again after a get and a publish. The
 
 import argparse
 import os
+import random
 import signal
 import sys
 import time
@@ -27,6 +30,42 @@ def evict(files):
         with path.open("rb") as file:
             os.fdatasync(file)
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def publish(running, options, numbers, subject_of):
+    """Publishes what the load generator cannot: to chosen subjects, and with a TTL. Returns the seconds that it took."""
+    body = os.urandom(options.size)
+
+    def send(number):
+        connection.publish(subject_of(number), body, number, ttl=options.ttl)
+
+    with wire.Connection(running.address, options.timeout) as connection:
+        return connection.for_each("published", numbers, send, in_flight=512, patience=options.timeout)[0]
+
+
+def fill(running, options):
+    if options.keys:
+        count, config, scenario = options.keys, {"max_msgs_per_subject": 1, "discard": "new"}, "jskeys inflight=8192"
+    else:
+        size = int(options.gigabytes * 1e9)
+        limit, published = (size, size + size // 50) if options.at_max_bytes else (-1, size)
+        count, config, scenario = published // options.size, {"max_bytes": limit}, f"jspub inflight=512 max_bytes={limit}"
+
+    def subject_of(number):
+        return f"{STREAM}.{number if options.keys else 0}"
+
+    if options.ttl:
+        config.update(name=STREAM, subjects=[f"{STREAM}.>"], allow_msg_ttl=True)
+        with wire.Connection(running.address, options.timeout) as connection:
+            connection.for_each("created", [0], lambda it: connection.publish(f"$JS.API.STREAM.CREATE.{STREAM}", config, it))
+        seconds = publish(running, options, range(count), subject_of)
+    else:
+        seconds = running.generate_load(options.loadgen, f"{scenario} size={options.size} msgs={count}".split())["seconds"]
+    print(f"{count} messages published in {seconds:.1f} s; {running.memory()}")
+
+    if options.overwrite:
+        keys = random.Random(1).sample(range(count), int(count * options.overwrite / 100))
+        print(f"{len(keys)} keys overwritten in {publish(running, options, keys, subject_of):.1f} s")
 
 
 def use(running, timeout):
@@ -73,26 +112,24 @@ def main():
     content.add_argument("--gigabytes", type=float, help="a stream with messages of 16 KiB, without IDs")
     content.add_argument("--keys", type=int, help="a bucket with values of 128 bytes")
     parser.add_argument("--at-max-bytes", action="store_true", help="make that size the stream's limit, and publish 2 %% more")
+    parser.add_argument("--size", type=int, help="another size of the messages or values, in bytes")
+    parser.add_argument("--overwrite", type=float, default=0, metavar="PERCENT", help="then put so many of the keys again, at random")
+    parser.add_argument("--ttl", help="give each message this TTL, which must outlast the run: 24h, say")
     parser.add_argument("--cold", action="store_true", help="take the store out of the page cache before each start")
     parser.add_argument("--loadgen", default=large_stream.LOADGEN, help="the load generator (that of the release build)")
     parser.add_argument("--timeout", type=float, default=1800, help="seconds for each step (1800)")
     options = parser.parse_args()
     if options.keys and options.at_max_bytes:
         parser.error("--at-max-bytes needs --gigabytes")
+    if options.overwrite and not (options.keys and 0 < options.overwrite <= 100):
+        parser.error("--overwrite needs --keys, and a percentage up to 100")
+    options.size = options.size or (128 if options.keys else SIZE)
     sys.stdout.reconfigure(line_buffering=True)
-
-    if options.keys:
-        scenario = f"jskeys inflight=8192 msgs={options.keys}"
-    else:
-        size = int(options.gigabytes * 1e9)
-        limit, published = (size, size + size // 50) if options.at_max_bytes else (-1, size)
-        scenario = f"jspub inflight=512 size={SIZE} msgs={published // SIZE} max_bytes={limit}"
 
     # The default limit follows the free space at each start.
     with servers.start(options.server, "r1", "max_file_store: 1TB") as running:
         try:
-            result = running.generate_load(options.loadgen, scenario.split())
-            print(f"{result['operations']} messages published in {result['seconds']:.1f} s; {running.memory()}")
+            fill(running, options)
             for how in (signal.SIGKILL, signal.SIGTERM):
                 restart(running, options, how)
         finally:

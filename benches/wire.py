@@ -41,14 +41,15 @@ class Connection:
     def __exit__(self, *_):
         self.socket.close()
 
-    def publish(self, subject, body=b"", number=None, message_id=None):
+    def publish(self, subject, body=b"", number=None, message_id=None, ttl=None):
         """Queues a message, which is a request if it has a number. A dictionary is sent as JSON."""
         body = json.dumps(body).encode() if isinstance(body, dict) else body
         target = subject if number is None else f"{subject} {self.inbox}.{number}"
-        if message_id is None:
+        if message_id is None and ttl is None:
             head = f"PUB {target} {len(body)}\r\n"
         else:
-            header = f"NATS/1.0\r\nNats-Msg-Id: {message_id}\r\n\r\n"
+            fields = (("Nats-Msg-Id", message_id), ("Nats-TTL", ttl))
+            header = "NATS/1.0\r\n" + "".join(f"{name}: {value}\r\n" for name, value in fields if value is not None) + "\r\n"
             head = f"HPUB {target} {len(header)} {len(header) + len(body)}\r\n{header}"
         self.out += (head.encode(), body, b"\r\n")
 
