@@ -168,6 +168,15 @@ impl Store for FileStore {
         Some((first.into(), last.into()))
     }
 
+    fn previous_span_from_source(
+        &self,
+        start: StreamSequence,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Option<(StreamSequence, StreamSequence)> {
+        let (first, last) = self.previous_block_from_source(start.get(), is_wanted)?.into_inner();
+        Some((first.into(), last.into()))
+    }
+
     fn load_previous(
         &mut self,
         filter: &SubjectFilter,
@@ -188,6 +197,9 @@ impl Store for FileStore {
         self.check_open()?;
         let seq = sequence.get();
         let Some(position) = self.position_of(seq) else { return Ok(None) };
+        if let Some(outline) = self.blocks[position].listed(seq) {
+            return Ok(Some(Bytes::copy_from_slice(outline.subject)));
+        }
         Ok(Some(self.read_message(seq, position)?.subject_bytes()))
     }
 
