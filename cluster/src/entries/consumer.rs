@@ -1,12 +1,15 @@
 //! The operations of a consumer's log.
 //!
 //! [`ConsumerOp::Dropped`] is written as a delivery with number and count 0. The Go server and
-//! version 0.1 ignore that as one below the ack floor; an unknown code would stop them. Our other
-//! additions are written as the end of a pull request that cannot exist: its subject has spaces.
+//! version 0.1 ignore that as one below the ack floor; an unknown code would stop them.
+//! [`ConsumerOp::Run`] is such a delivery of message 0, followed by its own fields.
+//! Our other additions are written as the end of a pull request that cannot exist: its subject has
+//! spaces.
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
 use jetstream::consumer::ConsumerOp;
+use jetstream::consumer::store::run::DeliveryRun;
 use jetstream::types::{ConsumerSequence, StreamSequence};
 use jetstream::util::time::Timestamp;
 use jetstream::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
@@ -45,7 +48,7 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
             let consumer = ConsumerSequence::new(consumer);
             let stream = StreamSequence::new(stream);
             if consumer.is_zero() && count == 0 {
-                ConsumerOp::Dropped(stream)
+                decode_run(rest).unwrap_or(ConsumerOp::Dropped(stream))
             } else {
                 ConsumerOp::Delivered { consumer, stream, count, timestamp }
             }
@@ -75,6 +78,11 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
         }
         code => return Err(Malformed(format!("unknown consumer entry op type: {code}"))),
     })
+}
+
+fn decode_run(mut fields: &[u8]) -> Option<ConsumerOp> {
+    let next = StreamSequence::new(take_uvarint(&mut fields)?);
+    Some(ConsumerOp::Run { run: DeliveryRun::decode(fields)?, next })
 }
 
 /// Whether an entry is an acknowledgement whose removal must not be deferred.
@@ -123,6 +131,11 @@ fn encode_into(op: &ConsumerOp, out: &mut Vec<u8>) {
                 put_uvarint(out, number);
             }
             put_varint(out, 0);
+        }
+        ConsumerOp::Run { run, next } => {
+            encode_into(&ConsumerOp::Dropped(StreamSequence::ZERO), out);
+            put_uvarint(out, next.get());
+            run.encode(out);
         }
         ConsumerOp::Skip(next) => {
             out.push(SKIP);

@@ -130,6 +130,7 @@ impl From<StateForm> for ConsumerState {
             pending: pending.collect(),
             redelivered: redelivered.map(|(stream, count)| (stream.into(), count)).collect(),
             stream_end: form.stream_end.unwrap_or_default(),
+            run: None,
         }
     }
 }
@@ -150,7 +151,8 @@ impl ConsumerBackup {
     /// The JSON, cut to a stream that ends with `last`.
     pub(super) fn write(&self, last: StreamSequence) -> Vec<u8> {
         let cut = |pair: SequencePair| SequencePair { stream: pair.stream.min(last), ..pair };
-        let ConsumerState { delivered, ack_floor, pending, redelivered, stream_end } = &self.state;
+        let ConsumerState { delivered, ack_floor, pending, redelivered, stream_end, .. } =
+            &self.state;
         let awaits_start = self.state.is_reset_ahead()
             || (delivered.consumer.is_zero() && delivered.stream.get() < self.config.opt_start_seq);
         let pending: BTreeMap<u64, PendingForm> = pending

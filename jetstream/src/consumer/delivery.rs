@@ -7,7 +7,7 @@ use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
 use super::slow_read::{MAX_SEARCHED_PER_TURN, Reading};
 use super::wait_queue::Served;
 use super::{Consumer, ConsumerEffect, Delivery, Mode, Turn};
-use crate::config::AckPolicy;
+use crate::config::{AckPolicy, RetentionPolicy};
 use crate::consumer::store::pending_map::NEVER_DELIVERED;
 use crate::headers;
 use crate::store::error::{StoreError, StoreResult};
@@ -309,6 +309,7 @@ impl Consumer {
                 self.skip(sequence);
             }
             Origin::Stream => {
+                self.include_in_run(sequence);
                 self.num_pending.decrement();
                 self.progress.next_stream = sequence.next();
             }
@@ -455,6 +456,10 @@ impl Consumer {
             self.skip_list.take_if(|list| list.is_built && list.sequences.is_empty())
         {
             self.progress.next_stream = self.progress.next_stream.max(list.resume.next());
+            // Replicas see the gaps when they apply the deliveries.
+            if self.retention == RetentionPolicy::Interest && !self.is_replica() {
+                self.effect(ConsumerEffect::Skipped { first: list.first, last: list.resume });
+            }
         }
     }
 

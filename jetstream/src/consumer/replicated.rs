@@ -10,6 +10,7 @@ use super::{Acknowledged, Consumer, ConsumerEffect, Mode, OpenPull};
 use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::pending_map::moved;
+use crate::consumer::store::run::DeliveryRun;
 use crate::consumer::store::state::ConsumerState;
 use crate::store::error::StoreResult;
 use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
@@ -39,8 +40,15 @@ pub enum ConsumerOp {
         /// The message.
         stream: StreamSequence,
     },
-    /// A pending message is gone from the stream, and an acknowledgement would cover earlier ones.
+    /// A pending message is forgotten where an acknowledgement would remove it or earlier ones.
     Dropped(StreamSequence),
+    /// A run of deliveries begins, or goes on after a reset.
+    Run {
+        /// The run.
+        run: DeliveryRun,
+        /// The first sequence that the leader has not passed.
+        next: StreamSequence,
+    },
     /// Delivery continues at this sequence.
     Skip(StreamSequence),
     /// A pull request is waiting at this reply subject, and is notified if the leader changes.
@@ -69,6 +77,12 @@ impl ConsumerOp {
             }
             ConsumerOp::Dropped(stream) => {
                 store.remove_pending(*stream);
+            }
+            ConsumerOp::Run { run, next } => {
+                // A replay may meet a later state, about which this says nothing.
+                if store.state().is_ok_and(|state| state.delivered.stream < *next) {
+                    store.set_run(Some(*run));
+                }
             }
             ConsumerOp::Skip(next) => {
                 store.update_starting(next.previous());
@@ -105,10 +119,10 @@ pub(super) struct CommittedState {
     pub(super) pin: Option<Box<str>>,
 }
 
-/// Whether an acknowledgement of all messages up to `last` covers too many for one turn.
-fn has_many(state: &ConsumerState, last: StreamSequence) -> bool {
-    state.pending.range(..=last).nth(MAX_CHECKED_PER_TURN).is_some()
-        || state.redelivered.range(..=last).nth(MAX_CHECKED_PER_TURN).is_some()
+/// Whether an acknowledgement of all messages `below` a sequence covers too many for one turn.
+fn has_many(state: &ConsumerState, below: StreamSequence) -> bool {
+    state.pending.range(..below).nth(MAX_CHECKED_PER_TURN).is_some()
+        || state.redelivered.range(..below).nth(MAX_CHECKED_PER_TURN).is_some()
 }
 
 impl Consumer {
@@ -142,7 +156,8 @@ impl Consumer {
                 self.propose(ConsumerOp::StreamEnd(end));
             }
         } else if self.config().sourcing && self.progress.delivered().consumer.is_zero() {
-            self.propose(ConsumerOp::Reset(self.progress.floor.stream.next(), Bytes::new()));
+            let first = self.progress.floor.stream.next();
+            self.propose_reset(first, self.run_after_reset(first));
         } else if let Some(before) = self.committed_state() {
             let dropped = self.dropped_since(before);
             self.propose_drops(dropped);
@@ -192,9 +207,9 @@ impl Consumer {
 
     fn propose_drop(&mut self, stream: StreamSequence, consumer: ConsumerSequence) {
         // With the other policies an acknowledgement covers all earlier messages.
-        if self.config().ack_policy == AckPolicy::Explicit
-            || self.progress.pending.first_key_value().is_none_or(|(first, _)| stream < *first)
-        {
+        let is_first = self.progress.pending.range(..=stream).next().is_none()
+            && self.progress.redelivered.range(..stream).next().is_none();
+        if is_first || self.config().ack_policy == AckPolicy::Explicit {
             self.propose(ConsumerOp::Acked { consumer, stream });
         } else {
             self.propose(ConsumerOp::Dropped(stream));
@@ -308,7 +323,7 @@ impl Consumer {
         let mut gone = Vec::new();
         match op {
             ConsumerOp::Delivered { stream, .. } if policy == AckPolicy::None => gone.push(*stream),
-            ConsumerOp::Acked { stream, .. } => {
+            ConsumerOp::Acked { consumer, stream } => {
                 if retention != RetentionPolicy::Limits
                     && let Ok(state) = store.state()
                 {
@@ -321,23 +336,29 @@ impl Consumer {
                                 gone.push(*stream);
                             }
                         }
-                        AckPolicy::All | AckPolicy::FlowControl if has_many(state, *stream) => {
-                            let ConsumerState { mut pending, mut redelivered, .. } = state.clone();
-                            let above = stream.next();
-                            let all = Acknowledged::new(
-                                pending.take_below(&above),
-                                redelivered.take_below(&above),
-                            );
-                            self.effects.push_back(ConsumerEffect::AckedMany(Box::new(all)));
-                        }
                         AckPolicy::All | AckPolicy::FlowControl => {
-                            gone.extend(state.pending.range(..=*stream).map(|(stream, _)| *stream));
-                            // Messages past `max_deliver` are no longer pending.
-                            let exhausted =
-                                state.redelivered.range(..=*stream).map(|(stream, _)| *stream);
-                            gone.extend(
-                                exhausted.filter(|stream| !state.pending.contains_key(stream)),
-                            );
+                            let below = state.acked_below(*consumer, *stream);
+                            if has_many(state, below) {
+                                let ConsumerState { mut pending, mut redelivered, .. } =
+                                    state.clone();
+                                let all = Acknowledged::new(
+                                    pending.take_below(&below),
+                                    redelivered.take_below(&below),
+                                );
+                                self.effects.push_back(ConsumerEffect::AckedMany(Box::new(all)));
+                            } else {
+                                gone.extend(state.pending.range(..below).map(|(at, _)| *at));
+                                // Messages past `max_deliver` are no longer pending.
+                                let exhausted = state.redelivered.range(..below).map(|(at, _)| *at);
+                                gone.extend(exhausted.filter(|at| !state.pending.contains_key(at)));
+                            }
+                            // The state forgets the named message even behind a pending one.
+                            if *stream >= below
+                                && state.redelivered.contains_key(stream)
+                                && !state.pending.contains_key(stream)
+                            {
+                                gone.push(*stream);
+                            }
                         }
                     }
                 }

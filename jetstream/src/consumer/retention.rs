@@ -1,7 +1,9 @@
 //! Which messages a stream must keep for a consumer.
 
-use super::Consumer;
+use super::{Consumer, ConsumerOp};
 use crate::config::{AckPolicy, RetentionPolicy};
+use crate::consumer::store::run::DeliveryRun;
+use crate::consumer::store::state::ConsumerState;
 use crate::types::StreamSequence;
 
 impl Consumer {
@@ -10,9 +12,24 @@ impl Consumer {
         self.retention = retention;
     }
 
-    /// The last sequence that the consumer has delivered or skipped.
-    pub(crate) fn last_passed(&self) -> StreamSequence {
-        self.progress.delivered().stream
+    /// The state that a successor starts from: that of its replicas, or else of its store.
+    fn recorded_state(&self) -> Option<&ConsumerState> {
+        self.committed_store().unwrap_or(&self.store).state().ok()
+    }
+
+    /// The last sequence that the consumer is recorded to have delivered or skipped.
+    pub(crate) fn recorded_position(&self) -> StreamSequence {
+        let position = |state: &ConsumerState| state.delivered.stream.max(state.ack_floor.stream);
+        self.recorded_state().map_or(StreamSequence::ZERO, position)
+    }
+
+    /// The lowest sequence that the stream may have kept for this consumer. The ack floor passes
+    /// messages that reach `max_deliver`, and those that `last_per_subject` leaves out.
+    pub(crate) fn first_retained(&self) -> StreamSequence {
+        let Ok(state) = self.store.state() else { return StreamSequence::ZERO };
+        let exhausted = state.redelivered.keys().next().copied();
+        let skipped = self.skip_list.as_ref().map(|list| list.first);
+        exhausted.into_iter().chain(skipped).fold(state.ack_floor.stream.next(), Ord::min)
     }
 
     /// Whether a message of this subject is still needed here.
@@ -25,13 +42,53 @@ impl Consumer {
         }
         let progress = &self.progress;
         let is_awaited = sequence > progress.floor.stream
-            && match self.config().ack_policy {
-                AckPolicy::None | AckPolicy::All | AckPolicy::FlowControl => true,
-                AckPolicy::Explicit => {
-                    sequence >= progress.next_stream || progress.pending.contains_key(&sequence)
-                }
-            };
+            && (sequence >= progress.next_stream || progress.pending.contains_key(&sequence));
         // A message past its last delivery is kept until it is deleted or acknowledged late.
         is_awaited || progress.redelivered.contains_key(&sequence)
+    }
+
+    /// Whether a job is in the consumer's [`DeliveryRun`]. If the consumer takes such a job and
+    /// does not need it, it has acknowledged it.
+    pub(crate) fn has_in_run(&self, job: StreamSequence) -> bool {
+        self.recorded_state().is_some_and(|state| {
+            state.run.is_some_and(|run| run.filters == self.filter_digest && run.first <= job)
+                && job <= state.delivered.stream
+        })
+    }
+
+    /// Begins a run with the job that is delivered next, unless one is under way.
+    pub(super) fn include_in_run(&mut self, job: StreamSequence) {
+        if self.retention == RetentionPolicy::WorkQueue
+            && self.store.run().is_none_or(|run| run.first > job)
+        {
+            self.record_run(DeliveryRun { first: job, filters: self.filter_digest }, job);
+        }
+    }
+
+    /// Persists and proposes a run that goes on at `next`.
+    pub(super) fn record_run(&mut self, run: DeliveryRun, next: StreamSequence) {
+        self.store.set_run(Some(run));
+        // Without acknowledgements, a Go server would take the entry for an invalid delivery.
+        if self.config().ack_policy != AckPolicy::None {
+            self.propose(ConsumerOp::Run { run, next });
+        }
+    }
+
+    /// Ends the run before the consumer passes jobs under other filters. The replicas need not
+    /// know: their position moves only with the next delivery, which begins a new run.
+    pub(super) fn end_run_of_other_filters(&mut self) {
+        let run = self.store.run().filter(|run| run.filters == self.filter_digest);
+        self.store.set_run(run);
+    }
+
+    /// The current run, unless a reset to `next` passes or forgets one of its jobs.
+    pub(super) fn run_after_reset(&self, next: StreamSequence) -> Option<DeliveryRun> {
+        let progress = &self.progress;
+        self.store.run().filter(|run| {
+            run.first < next
+                && next <= progress.next_stream
+                && progress.pending.range(run.first..next).next().is_none()
+                && progress.redelivered.range(run.first..next).next().is_none()
+        })
     }
 }

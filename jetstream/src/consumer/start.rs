@@ -21,6 +21,8 @@ const MAX_SUBJECTS: u64 = 2_048;
 /// The last message of each subject, as it was when the consumer was made.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct SkipList {
+    /// The first message that was listed, or where a restored consumer has gone on.
+    pub(super) first: StreamSequence,
     /// The stream's last sequence at that time; delivery continues after it.
     pub(super) resume: StreamSequence,
     /// The messages still to be delivered.
@@ -43,7 +45,13 @@ impl SkipList {
         let last = store.multi_last_sequences(&filters, resume, 0)?;
         let left = last.into_iter().filter(|sequence| (from..=resume).contains(sequence));
         let sequences = left.map(|sequence| (sequence, ())).collect();
-        Ok(SkipList { resume, sequences, purge_cursor: StreamSequence::ZERO, is_built: true })
+        Ok(SkipList {
+            first: from,
+            resume,
+            sequences,
+            purge_cursor: StreamSequence::ZERO,
+            is_built: true,
+        })
     }
 }
 
@@ -120,6 +128,7 @@ impl Consumer {
         }
 
         self.skip_list = Some(Box::new(SkipList {
+            first: self.progress.next_stream,
             resume,
             sequences: PagedMap::default(),
             purge_cursor: StreamSequence::ZERO,
@@ -181,8 +190,8 @@ fn chosen_start(
         DeliverPolicy::LastPerSubject => {
             let list = SkipList::build(filter, StreamSequence::ZERO, state.last_seq, store)?;
             let first = list.sequences.keys().next().copied();
-            if first.is_some() {
-                *skip_list = Some(Box::new(list));
+            if let Some(first) = first {
+                *skip_list = Some(Box::new(SkipList { first, ..list }));
             }
             first.unwrap_or(state.last_seq)
         }

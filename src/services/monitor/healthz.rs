@@ -141,9 +141,11 @@ fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
     if server.authenticator().operators().is_some() {
         return Vec::new();
     }
-    let mut names = stored_accounts(handle);
+    let mut names = match stored_accounts(handle) {
+        Ok(names) => names,
+        Err(error) => return vec![HealthError::new(ErrorType::JetStream, error)],
+    };
     names.retain(|name| server.account(name).is_none());
-    names.sort_unstable();
     let error = |account: String| {
         let error = format!("JetStream account '{account}' could not be resolved");
         HealthError { account, ..HealthError::new(ErrorType::Account, error) }
@@ -206,6 +208,10 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
             return Err(unavailable(jetstream_error(
                 "JetStream needs a restart after a disk error",
             )));
+        }
+        if let Some(shard) = handle.stuck_shard(Instant::now()) {
+            let error = format!("thread 'jetstream-{shard}' is stuck");
+            return Err(unavailable(jetstream_error(&error)));
         }
         return Ok(());
     }

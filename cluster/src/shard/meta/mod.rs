@@ -10,6 +10,7 @@
 //! Invariant: the stream shards get the changes of the assignments in the order of the log.
 
 pub(crate) mod broken_routes;
+pub(crate) mod directories;
 pub(crate) mod foreign_cluster;
 mod identity;
 pub(crate) mod leader_queue;
@@ -20,6 +21,7 @@ pub(crate) mod move_queue;
 pub(crate) mod reconcile;
 pub(crate) mod results;
 pub(crate) mod snapshots;
+pub(crate) mod start_time;
 pub(crate) mod state;
 
 use super::api::request::audit_deletion;
@@ -42,6 +44,7 @@ use membership::ServerEvent;
 use reconcile::Reconciler;
 use serde_json::json;
 use snapshots::MetaSnapshots;
+use start_time::StartTime;
 use state::Meta;
 use std::sync::Arc;
 use xxhash_rust::xxh64::xxh64;
@@ -210,7 +213,9 @@ impl ClusterState {
     /// Lets the stream shards run their assignments once those are confirmed, or no leader has
     /// come.
     pub(super) fn check_recovered(&mut self, cx: &mut ClusterContext<'_>) {
-        let Some((changes, origin)) = cx.meta.check_recovered(cx.groups, cx.since, cx.time) else {
+        let leader = cx.meta.leader().filter(|leader| *leader != cx.own);
+        let start = StartTime { since: cx.since, uptime: cx.time, nodes: cx.nodes, leader };
+        let Some((changes, origin)) = cx.meta.check_recovered(cx.groups, &start, cx.time) else {
             return;
         };
         cx.distribute(&changes, origin);
@@ -228,7 +233,7 @@ impl ClusterState {
     /// anything is written beside the logs.
     pub(super) fn check_identity(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), String> {
         identity::check_system_account(cx)?;
-        self.servers.load_names(cx).check_server_name(cx)
+        self.servers.load_names(cx)?.check_server_name(cx)
     }
 
     /// Reads the files that the last run left beside the logs. Must be called before the meta
@@ -283,6 +288,21 @@ impl ClusterState {
             }
             None => {}
         }
+    }
+
+    /// Handles what another server says about [`directories`].
+    pub(super) fn directory_notice(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) {
+        if !self.servers.directories_mut().received(payload, cx) {
+            return;
+        }
+        let reason = "the store directory is an old copy: this server has run on another one since";
+        let text = format!(
+            "JetStream being DISABLED, {reason}. Start it on that one, or on an empty one. To use \
+             this one and risk acknowledged messages, delete {}",
+            identity::Names::path(cx).display(),
+        );
+        cx.out.log(Level::Error, &text);
+        self.disable(reason.to_owned(), Files::Keep, cx);
     }
 
     /// Handles a new member of the meta group, which may take the missing replicas of streams.

@@ -3,6 +3,10 @@
 
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
+use crate::entries::stream::StreamOp;
+use crate::raft::types::EntryKind;
+use jetstream::problem::Kind;
+use jetstream::stream::ReplicatedMessage;
 use jetstream::util::clock::WallClock;
 use jetstream::util::time::Timestamp;
 use serde_json::json;
@@ -84,4 +88,102 @@ fn a_follower_whose_clock_is_past_the_age_keeps_its_messages() {
         cluster.seconds(30);
         assert_eq!(cluster.content("S"), numbers(0..10), "{storage}");
     }
+}
+
+/// Restarts a server with a clock that is so many seconds ahead.
+fn restart_ahead(cluster: &mut TestCluster, server: usize, seconds: u64) {
+    cluster.take_down(server);
+    cluster.clocks_ahead.insert(server, Duration::from_secs(seconds));
+    cluster.start(server);
+    cluster.seconds(30);
+}
+
+#[test]
+fn times_to_live_end_by_the_clock_of_the_leader() {
+    for storage in ["file", "memory"] {
+        for metadata in [json!({}), json!({ "read_consistency": "strong" })] {
+            let config = json!({ "storage": storage, "allow_msg_ttl": true, "metadata": metadata });
+            let mut cluster = TestCluster::with_stream(config);
+            cluster.send("s.a", "Nats-TTL: 1h", "0");
+            cluster.send("s.a", "Nats-TTL: 5s", "ends while the follower is down");
+            restart_ahead(&mut cluster, 2, 7_200);
+            cluster.send("s.a", "Nats-TTL: 20s", "1");
+            assert_eq!(cluster.content("S"), numbers(0..2), "{storage}");
+            cluster.seconds(20);
+            assert_eq!(cluster.content("S"), numbers(0..1), "{storage}");
+        }
+    }
+}
+
+#[test]
+fn a_last_message_from_a_go_server_does_not_let_a_follower_go_by_its_clock() {
+    let mut cluster = TestCluster::with_stream(json!({ "max_age": 3_600 * SECOND }));
+    restart_ahead(&mut cluster, 2, 7_200);
+    let message = ReplicatedMessage {
+        timestamp: cluster.now,
+        subject: "s.a".into(),
+        payload: "0".into(),
+        ..ReplicatedMessage::default()
+    };
+    let entry = StreamOp::Message(message).encode().expect("short");
+    cluster.forge("S", EntryKind::Normal, vec![entry]);
+    assert_eq!(cluster.content("S"), ["0"]);
+}
+
+#[test]
+fn a_follower_that_has_not_heard_of_times_to_live_ends_them_too() {
+    for storage in ["file", "memory"] {
+        let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
+        cluster.hand_over("", 0);
+        cluster.hand_over("S", 0);
+        cluster.drop_messages("_meta_", Some(2));
+        cluster.update("S", json!({ "allow_msg_ttl": true }));
+        assert_eq!(cluster.send("s.a", "Nats-TTL: 1s", "0")["seq"], 1);
+        cluster.seconds(2);
+        assert!(cluster.content("S").is_empty(), "{storage}");
+    }
+}
+
+#[test]
+fn a_start_with_a_clock_that_is_behind_reports_an_emptied_stream() {
+    for (are_all_behind, are_statistics_late) in [(true, false), (false, false), (false, true)] {
+        let mut cluster = TestCluster::new(3);
+        (0..3).for_each(|server| restart_ahead(&mut cluster, server, 3_600));
+        cluster.add_stream(json!({ "num_replicas": 1 }));
+        cluster.fill(0..1);
+        cluster.seconds(10);
+        let host = cluster.leader_of("S");
+        for other in (0..3).filter(|server| are_all_behind && *server != host) {
+            restart_ahead(&mut cluster, other, 0);
+        }
+
+        cluster.wipe(host);
+        cluster.clocks_ahead.remove(&host);
+        cluster.seconds(12);
+        if are_statistics_late {
+            cluster.drop_messages(".STATSZ", Some(host));
+        }
+        cluster.start(host);
+        cluster.seconds(3);
+        cluster.drop_nothing();
+        cluster.seconds(20);
+        assert!(cluster.findings(host).contains(&Kind::StreamEmptied), "{}", cluster.log());
+    }
+}
+
+#[test]
+fn time_stamps_from_the_future_are_a_problem_until_their_time() {
+    let is_reported = |cluster: &mut TestCluster| {
+        (0..3).any(|server| cluster.findings(server).contains(&Kind::TimestampsAhead))
+    };
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..1);
+    assert!(!is_reported(&mut cluster));
+    set_clocks(&mut cluster, -60);
+    assert!(is_reported(&mut cluster));
+    cluster.step_down("S");
+    cluster.fill(1..2);
+    assert!(is_reported(&mut cluster), "by the next leader");
+    cluster.seconds(60);
+    assert!(!is_reported(&mut cluster));
 }

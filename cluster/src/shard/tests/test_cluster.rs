@@ -557,8 +557,13 @@ impl TestCluster {
 
     /// Ends a server, and gives it an empty disk.
     pub(crate) fn wipe(&mut self, server: usize) {
+        self.swap_disk(server, SimDisk::new(self.starts));
+    }
+
+    /// Ends a server, and gives it another disk. Returns the former one.
+    pub(crate) fn swap_disk(&mut self, server: usize, disk: SimDisk) -> SimDisk {
         self.kill(server, false);
-        self.disks[server] = SimDisk::new(self.starts);
+        std::mem::replace(&mut self.disks[server], disk)
     }
 
     pub(crate) fn servers(&self) -> usize {
@@ -776,7 +781,8 @@ impl TestCluster {
             let id = format!("ID{server}{}", profile.id_suffix);
             let statistics = json!({
                 "server": { "name": name(server), "id": id, "cluster": profile.cluster,
-                            "ver": version, "flags": profile.flags, "tags": profile.all_tags(server) },
+                            "ver": version, "flags": profile.flags, "tags": profile.all_tags(server),
+                            "time": self.clock(server) },
                 "statsz": { "raft_extensions": !profile.is_like_go, "jetstream": {
                     "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
                     "stats": { "memory": 0, "storage": 0 } } },

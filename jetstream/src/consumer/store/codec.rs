@@ -7,11 +7,13 @@
 //! uvarint pending | if any: varint base seconds, then for each
 //!     uvarint stream - floor | uvarint consumer - floor | varint base - seconds
 //! uvarint redelivered | for each: uvarint stream - floor | uvarint count
-//! optional: u8 2 | uvarint stream end
+//! if there is a stream end (our extension): u8 1 | uvarint stream end
+//! if there is a run (our extension): u8 2 | uvarint first | uvarint digest of the filters
 //! ```
 //! Differences wrap, so that an entry below the floor survives. Times keep whole seconds. Version
 //! 1 had no consumer sequence, added to the base, and counted delivered from the floor.
 
+use super::run::DeliveryRun;
 use super::state::{ConsumerState, PendingDelivery};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
@@ -23,7 +25,7 @@ use crate::util::work_counter;
 const MAGIC: u8 = 22;
 const VERSION: u8 = 2;
 /// Our extension, behind the last entry, where the Go server and version 0.1 do not look.
-const STREAM_END: u8 = 2;
+const STREAM_END: u8 = 1;
 const SECOND: i64 = 1_000_000_000;
 
 /// The encoded state. `now` becomes the base of the times.
@@ -57,6 +59,9 @@ pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
     if !state.stream_end.is_zero() {
         out.push(STREAM_END);
         put_uvarint(&mut out, state.stream_end.get());
+    }
+    if let Some(run) = state.run {
+        run.encode(&mut out);
     }
     out
 }
@@ -142,6 +147,8 @@ fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
         && let Some(end) = take_uvarint(&mut rest)
     {
         state.stream_end = end.into();
+        *input = rest;
     }
+    state.run = DeliveryRun::decode(input);
     Some(state)
 }

@@ -15,6 +15,7 @@ pub mod codec;
 pub mod files;
 pub(crate) mod paged_map;
 pub(crate) mod pending_map;
+pub mod run;
 pub mod state;
 
 use crate::config::ConsumerConfig;
@@ -24,6 +25,7 @@ use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
 use crate::util::clock::ClockStep;
 use crate::util::time::{DateTime, Timestamp};
 use files::{ConsumerDirectory, ConsumerFiles};
+use run::DeliveryRun;
 use state::{ConsumerState, PendingDelivery};
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +41,7 @@ pub struct ConsumerStore {
     config: ConsumerConfig,
     state: ConsumerState,
     /// Where the state is kept; `None` for a consumer in memory.
-    files: Option<ConsumerFiles>,
+    files: Option<Box<ConsumerFiles>>,
     /// Whether the state differs from what was written.
     dirty: bool,
     /// Whether the state was taken over from elsewhere, or is in the files.
@@ -97,7 +99,7 @@ impl ConsumerStore {
             config,
             was_set: state.is_some(),
             state: state.unwrap_or_default(),
-            files,
+            files: files.map(Box::new),
             dirty: false,
             write_from,
             under_way: None,
@@ -174,6 +176,17 @@ impl ConsumerStore {
     pub(super) fn set_stream_end(&mut self, end: StreamSequence) {
         self.state.stream_end = end;
         self.changed(true, ());
+    }
+
+    /// The state's run of deliveries.
+    pub(super) fn run(&self) -> Option<DeliveryRun> {
+        self.state.run
+    }
+
+    /// Begins or ends a run of deliveries.
+    pub(super) fn set_run(&mut self, run: Option<DeliveryRun>) {
+        let former = std::mem::replace(&mut self.state.run, run);
+        self.changed(former != run, ());
     }
 
     /// A message was delivered: `count` times by now, the last time at `timestamp`.
@@ -311,7 +324,7 @@ impl ConsumerStore {
 
     /// Whether anything must still be written.
     fn has_changes(&self) -> bool {
-        self.dirty || self.files.as_ref().is_some_and(ConsumerFiles::is_awaited)
+        self.dirty || self.files.as_deref().is_some_and(ConsumerFiles::is_awaited)
     }
 
     /// Whether all changes are written.
@@ -422,7 +435,7 @@ impl ConsumerStore {
         if let Some(job) = self.under_way.take() {
             job.abandon();
         }
-        self.files.as_mut().map_or(Ok(()), ConsumerFiles::remove)
+        self.files.as_deref_mut().map_or(Ok(()), ConsumerFiles::remove)
     }
 
     /// Closes the store of a stream that is being deleted with everything in it.

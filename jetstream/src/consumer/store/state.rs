@@ -2,6 +2,7 @@
 
 use super::paged_map::PagedMap;
 use super::pending_map::PendingMap;
+use super::run::DeliveryRun;
 use crate::config::{AckPolicy, ConsumerConfig};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
@@ -32,6 +33,8 @@ pub struct ConsumerState {
     /// else zero. See [`ConsumerState::is_reset_ahead`] and [`ConsumerState::last_initial`].
     /// The Go server and version 0.1 drop it.
     pub stream_end: StreamSequence,
+    /// Where a consumer of a work queue is known to have skipped no job.
+    pub run: Option<DeliveryRun>,
 }
 
 impl ConsumerState {
@@ -137,6 +140,7 @@ impl ConsumerState {
         }
         self.record_move(sequence);
         self.delivered.stream = sequence;
+        self.run = None;
         if policy == AckPolicy::None {
             self.ack_floor.stream = sequence;
         }
@@ -189,6 +193,24 @@ impl ConsumerState {
         Ok(true)
     }
 
+    /// The sequence below which an acknowledgement of policy `all` finishes every delivery. One
+    /// that does not raise the floor covers only messages past `max_deliver`.
+    pub(crate) fn acked_below(
+        &self,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+    ) -> StreamSequence {
+        if consumer.is_zero() {
+            // No client has sent this: the server forgets a message that is gone.
+            return StreamSequence::ZERO;
+        }
+        let raises_floor = consumer > self.ack_floor.consumer && self.pending.contains_key(&stream);
+        match self.pending.first_key_value() {
+            Some((first, _)) if !raises_floor => stream.next().min(*first),
+            _ => stream.next(),
+        }
+    }
+
     /// Records an acknowledgement. The flag says whether the state changed, even with an error.
     pub(super) fn update_acks(
         &mut self,
@@ -199,17 +221,20 @@ impl ConsumerState {
         if policy == AckPolicy::None {
             return (false, Err(StoreError::NoAckPolicy));
         }
-        let forgotten = self.redelivered.remove(&stream).is_some();
+        let is_cumulative = matches!(policy, AckPolicy::All | AckPolicy::FlowControl);
+        let mut forgotten = self.redelivered.remove(&stream).is_some();
+        if is_cumulative && !self.redelivered.is_empty() {
+            forgotten |= self.remove_redelivered_below(self.acked_below(consumer, stream));
+        }
         if consumer <= self.ack_floor.consumer {
             return (forgotten, Ok(()));
         }
         let Some(pending) = self.pending.remove(&stream) else {
             return (forgotten, Err(StoreError::MessageNotFound));
         };
-        if matches!(policy, AckPolicy::All | AckPolicy::FlowControl) {
+        if is_cumulative {
             self.ack_floor = SequencePair { consumer, stream };
             self.pending.take_below(&stream.next());
-            self.redelivered.take_below(&stream.next());
         } else {
             self.raise_floor(consumer, stream, pending);
         }

@@ -4,6 +4,7 @@
 
 use super::notifications::Removal;
 use super::retention::Release;
+use crate::config::RetentionPolicy;
 use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::Runnable;
@@ -310,6 +311,14 @@ impl StreamEntry {
                 }
                 ConsumerEffect::Acked { first, last } => acked.push((first, last)),
                 ConsumerEffect::AckedMany(all) => acked_in_bulk.push(all),
+                // Skipping acknowledges nothing, so it removes no more than a new leader or a
+                // start.
+                ConsumerEffect::Skipped { first, last } if self.stream.is_replicated() => {
+                    self.stream.request_review(first, last);
+                }
+                ConsumerEffect::Skipped { first, last } => {
+                    acked.push((first.max(self.sync.kept.through.next()), last));
+                }
                 ConsumerEffect::InterestChanged { from } => review = Some(from),
                 ConsumerEffect::Delete if is_clustered && !entry.consumer.config().direct => {
                     cx.for_cluster.push(ShardEvent::Inactive(id));
@@ -351,8 +360,9 @@ impl StreamEntry {
             self.release_acked(first, last, cx);
         }
         for all in acked_in_bulk {
-            // Only the stream's leader proposes removals.
-            if !self.stream.is_replicated() || self.stream.leads() {
+            // Only the stream's leader proposes removals, but all replicas record finished jobs.
+            let is_queue = self.stream.config().retention == RetentionPolicy::WorkQueue;
+            if is_queue || !self.stream.is_replicated() || self.stream.leads() {
                 self.queue.push_release(Release::Acknowledged(all), cx.backlog, cx.ready);
             }
         }
@@ -417,7 +427,10 @@ fn confirm_job(
     reply: Bytes,
     cx: &mut ShardContext<'_>,
 ) {
-    let due = if has_passed_on(entry, worker, job) {
+    // No removal follows the acknowledgement of a job that a reset has skipped meanwhile.
+    let is_skipped = entry.consumers.get(worker).is_some_and(|it| !it.consumer.has_in_run(job))
+        && !entry.stream.is_finished(job);
+    let due = if is_skipped || has_passed_on(entry, worker, job) {
         Some(reply)
     } else {
         entry.stream.hold_confirmation(job, reply, cx.now)

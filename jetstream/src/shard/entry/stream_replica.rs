@@ -17,11 +17,12 @@ use crate::shard::assets::update::StreamUpdate;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{GroupId, Removed, ShardContext, ShardEvent, StreamEntry, StreamId};
+use crate::store::age::Expired;
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::Limits;
 use crate::store::{Access, PurgeRequest, Store};
-use crate::stream::{Demand, NotApplied, PurgedStore, Repairs, ReplicaStatus, Stream};
+use crate::stream::{NotApplied, PurgedStore, Repairs, ReplicaStatus, Stream};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -215,7 +216,7 @@ impl StreamEntry {
             self.subscriptions.update_direct(&self.stream, cx.out);
         }
         if replica_status.age_rule != before.age_rule
-            && self.stream.config().max_age > 0
+            && (self.stream.config().max_age > 0 || self.stream.config().allow_msg_ttl)
             && let StoreState::Free(_) = self.store_state()
         {
             // The store's deadline may have changed.
@@ -314,7 +315,7 @@ impl StreamEntry {
     /// [`ShardEvent::Removed`] then follows.
     pub fn expire_committed(
         &mut self,
-        last: StreamSequence,
+        expired: Expired,
         cx: &mut ShardContext<'_>,
     ) -> Poll<Removed> {
         // Earlier entries must be finished before the store leaves.
@@ -324,9 +325,9 @@ impl StreamEntry {
         }
 
         self.stream.abandon_batch();
-        let last = last.min(self.stream.position());
-        let is_slow = self.changes_slowly() && self.stream.state().first_seq <= last;
-        let expire = move |store: &mut dyn Store| store.expire_through(last);
+        let expired = expired.up_to(self.stream.position());
+        let is_slow = self.changes_slowly() && self.stream.state().first_seq <= expired.last;
+        let expire = move |store: &mut dyn Store| store.expire_through(expired);
         let finish = |stream: &mut Stream, expired: StoreResult<()>, now| {
             stream.end_applying(now);
             expired.map(|()| Ok(0)).map_err(|error| stream.removal_failed(error))
@@ -469,14 +470,7 @@ impl StreamEntry {
 
         self.change_stream(cx, |entry, cx| {
             let has_consumers = !entry.consumers.is_empty();
-            let demand = |sequence, subject: &[u8]| {
-                let mut demand = Demand::default();
-                let cost = entry.consumers.matching(subject, |it| {
-                    demand.is_taken = true;
-                    demand.is_needed |= it.consumer.needs(sequence, subject);
-                });
-                Demand { cost, ..demand }
-            };
+            let demand = |sequence, subject: &[u8]| entry.consumers.demand(sequence, subject);
             entry.stream.retention_scan_step(has_consumers, demand, cx.now)
         })
     }

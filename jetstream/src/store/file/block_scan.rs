@@ -1,6 +1,7 @@
 //! Rebuilds a block's accounting from its bytes.
 
 use super::block::{Block, MAX_SPAN, Mark};
+use super::message_table::Outline;
 use super::point_read::Marks;
 use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, Record, RecordError, RecordKind};
 use super::scan::{ScanItem, scan_verified};
@@ -44,8 +45,11 @@ impl Findings {
     }
 
     /// Adds the findings of an undamaged block whose first sequence follows all earlier blocks.
-    pub(super) fn append(&mut self, of_block: Findings, first: u64) {
-        if let Some((before, bytes)) = self.open_damage.take() {
+    /// A block with only tombstones has no `first`.
+    pub(super) fn append(&mut self, of_block: Findings, first: Option<u64>) {
+        if let Some(first) = first
+            && let Some((before, bytes)) = self.open_damage.take()
+        {
             self.damage_between(before, first, bytes);
         }
         self.tombstones.extend(of_block.tombstones);
@@ -70,6 +74,8 @@ pub(super) struct BlockScan<'a> {
     pub marks: Marks,
     /// The subjects of the block's messages.
     pub subjects: Vec<&'a [u8]>,
+    /// The block's messages, if the caller has asked for them with an empty list.
+    pub outlines: Option<Vec<Outline<'a>>>,
     pub records: u64,
     /// Where the last record ends.
     pub end: usize,
@@ -94,6 +100,7 @@ impl<'a> BlockScan<'a> {
             marks: Marks::default(),
             block: Block { is_without_ids: true, ..Block::new(index, hash, None, before) },
             subjects: Vec::new(),
+            outlines: None,
             records: 0,
             end: 0,
             damaged_bytes: 0,
@@ -115,7 +122,7 @@ impl<'a> BlockScan<'a> {
 
     /// Whether the block is sound, and means the same whatever the blocks before it hold.
     pub(super) fn is_ordinary(&self) -> bool {
-        self.damaged_bytes == 0 && !self.depends && self.first_in_file.is_some()
+        self.damaged_bytes == 0 && !self.depends && self.records > 0
     }
 
     pub(super) fn take(&mut self, item: ScanItem<'_>, findings: &mut Findings) {
@@ -220,6 +227,13 @@ impl<'a> BlockScan<'a> {
         }
         if let Some(subject) = bytes.get(record.subject.clone()).filter(|s| !s.is_empty()) {
             self.subjects.push(subject);
+        }
+        if let Some(outlines) = &mut self.outlines
+            && let Some(subject) = bytes.get(record.subject.clone())
+            && let Some(header) = bytes.get(record.header.clone())
+        {
+            let (timestamp, len) = (record.timestamp, record.len as u64);
+            outlines.push(Outline { timestamp, len, subject, header });
         }
     }
 

@@ -6,7 +6,7 @@ use super::FileStore;
 use super::remove::Removal;
 use crate::config::StreamConfig;
 use crate::schedules::{ScheduleSource, Schedules};
-use crate::store::age::{AgeExpiry, AgeRule, Aged};
+use crate::store::age::{AgeExpiry, AgeRule, Aged, rule_cutoff};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::markers::marker_for;
@@ -266,8 +266,8 @@ impl FileStore {
                 return Ok((Some(first.timestamp - cutoff), waiting));
             }
 
-            let message = match self.read_message(seq, position) {
-                Ok(message) => message,
+            let (timestamp, ttl) = match self.time_and_ttl(seq, position) {
+                Ok(found) => found,
                 Err(error) if error.is_io() => return Ok((Some(PROPOSAL_INTERVAL), waiting)),
                 // Reading a damaged message already accounts for it as lost.
                 Err(_) => {
@@ -275,11 +275,11 @@ impl FileStore {
                     continue;
                 }
             };
-            let age_left = message.timestamp().nanos().saturating_sub(cutoff);
+            let age_left = timestamp.saturating_sub(cutoff);
             if age_left > 0 {
                 return Ok((Some(age_left), waiting));
             }
-            if never_expires(&message) {
+            if ttl == MessageTtl::Never {
                 // Only progress is charged, or a pass could end at the same place for ever.
                 if is_at_cursor {
                     self.expiry.age_cursor = start;
@@ -292,7 +292,11 @@ impl FileStore {
             if self.leaves_to_stream(expiry, now) {
                 is_at_cursor = false;
                 waiting = true;
-                *left -= usize::from(self.propose_removal(&message, now));
+                match self.read_message(seq, position) {
+                    Ok(message) => *left -= usize::from(self.propose_removal(&message, now)),
+                    Err(error) if error.is_io() => break,
+                    Err(_) => {}
+                }
                 continue;
             }
             match self.expiry.age.decide(seq, now) {
@@ -308,6 +312,19 @@ impl FileStore {
         Ok((None, waiting))
     }
 
+    /// The timestamp and TTL of a live message, from the summary if its block has one.
+    fn time_and_ttl(&mut self, seq: u64, position: usize) -> StoreResult<(i64, MessageTtl)> {
+        if self.maintenance.summaries.has(self.blocks[position].index) {
+            self.load_outlines(position)?;
+        }
+        if let Some(outline) = self.blocks[position].listed(seq) {
+            return Ok((outline.timestamp, outline.ttl()));
+        }
+        let message = self.read_message(seq, position)?;
+        let ttl = MessageTtl::of_header(message.header()).unwrap_or_default();
+        Ok((message.timestamp().nanos(), ttl))
+    }
+
     /// Removes the messages up to `last`, except those that never expire.
     pub(super) fn remove_expired(&mut self, last: u64) -> StoreResult<()> {
         self.removable()?;
@@ -316,8 +333,8 @@ impl FileStore {
             && seq <= last
         {
             start = seq + 1;
-            match self.read_message(seq, position) {
-                Ok(message) if never_expires(&message) => {}
+            match self.time_and_ttl(seq, position) {
+                Ok((_, MessageTtl::Never)) => {}
                 Ok(_) => _ = self.remove_one(seq, Removal::Limit)?,
                 Err(error) if error.is_io() => return Err(error),
                 // Reading a damaged message already accounts for it as lost.
@@ -327,9 +344,48 @@ impl FileStore {
         self.tidy()
     }
 
+    /// Removes the messages up to `last` whose time to live ends by `until`.
+    pub(super) fn end_ttls(&mut self, last: u64, until: Timestamp) -> StoreResult<()> {
+        self.removable()?;
+        // This server may not have heard yet that the stream allows them.
+        self.track_ttls()?;
+        let mut due: Vec<(u64, Timestamp)> =
+            self.expiry.ttls.iter().flat_map(|wheel| wheel.expired(until)).collect();
+        due.sort_unstable();
+
+        for (seq, expiry) in due {
+            if self.position_of(seq).is_some() {
+                if seq > last {
+                    continue;
+                }
+                match self.remove_message(seq) {
+                    // Reading a damaged message already accounts for it as lost.
+                    Ok(_) | Err(StoreError::CorruptMessage { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            if let Some(wheel) = &mut self.expiry.ttls {
+                wheel.remove(seq, expiry);
+            }
+        }
+        self.tidy()
+    }
+
+    /// Makes the first pass of a new leader due, if its followers may have times to live to end.
+    pub(super) fn arm_alignment(&mut self) {
+        if self.config.allow_msg_ttl && !self.has_markers() && self.totals.last.seq > 0 {
+            let due = self.expiry.age.alignment_due().map(Timestamp::nanos);
+            self.expiry.deadline = due.or(self.expiry.deadline);
+        }
+    }
+
+    fn has_markers(&self) -> bool {
+        self.config.subject_delete_marker_ttl > 0
+    }
+
     /// Removes what has expired while the store was closed, before anybody can read it.
     pub(super) fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
-        if self.config.subject_delete_marker_ttl > 0 || self.expiry.age.rule() != AgeRule::Remove {
+        if self.has_markers() || self.expiry.age.rule() != AgeRule::Remove {
             return Ok(());
         }
         self.expire_by_age(now, &mut { usize::MAX }).map(drop)
@@ -337,8 +393,7 @@ impl FileStore {
 
     /// Whether the stream decides about a message that has expired at `expiry`.
     fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
-        self.config.subject_delete_marker_ttl > 0
-            || (self.expiry.proposes && now.saturating_since(expiry) < ttl::MAX_OVERDUE)
+        rule_cutoff(self.has_markers(), self.expiry.proposes, now).is_none_or(|it| it < expiry)
     }
 
     /// A message that went with its whole block would go on counting as proposed, and make another
@@ -360,11 +415,12 @@ impl FileStore {
         self.effects.extend(self.expiry.age.end_pass(left > 0, now));
         waiting |= self.expiry.age.waits_since().is_some();
 
-        let mut due: Vec<(u64, Timestamp)> = match &self.expiry.ttls {
-            Some(wheel) => wheel.expired(now).collect(),
+        let cutoff = rule_cutoff(self.has_markers(), self.expiry.proposes, now);
+        let last = self.totals.last.seq;
+        let due = match &self.expiry.ttls {
+            Some(wheel) => self.expiry.age.decide_ttls(wheel, last, cutoff, now, &mut self.effects),
             None => Vec::new(),
         };
-        due.sort_unstable();
         for (seq, expiry) in due {
             if left == 0 {
                 break;
@@ -446,17 +502,25 @@ impl FileStore {
 
     /// Takes up or drops the timers as the configuration asks.
     pub(super) fn adopt_timers(&mut self, now: Timestamp) -> StoreResult<()> {
-        if !self.config.allow_msg_ttl {
+        if self.config.allow_msg_ttl {
+            self.track_ttls()?;
+        } else {
             self.expiry.ttls = None;
-        } else if self.expiry.ttls.is_none() {
-            self.expiry.ttls = Some(TimeWheel::new());
-            self.rescan_ttls(0)?;
         }
         if !self.config.allow_msg_schedules {
             self.expiry.schedules = None;
         } else if self.expiry.schedules.is_none() {
             self.expiry.schedules = Some(Schedules::new());
             self.rescan_schedules(0, now)?;
+        }
+        Ok(())
+    }
+
+    /// Builds the wheel of the times to live, unless there is one.
+    fn track_ttls(&mut self) -> StoreResult<()> {
+        if self.expiry.ttls.is_none() {
+            self.expiry.ttls = Some(TimeWheel::new());
+            self.rescan_ttls(0)?;
         }
         Ok(())
     }
@@ -510,20 +574,13 @@ impl FileStore {
                 continue;
             }
 
-            self.load_block(position)?;
+            self.load_outlines(position)?;
+            let block = &self.blocks[position];
             let mut seq = from;
-            while let Some(live) = self.blocks.get(position).and_then(|b| b.next_live(seq)) {
+            while let Some(live) = block.next_live(seq) {
                 seq = live + 1;
-                let Some(block) = self.blocks.get_mut(position) else { break };
-                let Ok(raw) = block.verified(live) else { continue };
-                if raw.header.is_empty() {
-                    continue;
-                }
-                let Some(bytes) = block.record_bytes(live) else { continue };
-                if let (Some(subject), Some(header)) =
-                    (bytes.get(raw.subject.clone()), bytes.get(raw.header.clone()))
-                {
-                    visit(live, Timestamp::from_nanos(raw.timestamp), subject, header);
+                if let Some(it) = block.outline(live).filter(|it| !it.header.is_empty()) {
+                    visit(live, Timestamp::from_nanos(it.timestamp), it.subject, it.header);
                 }
             }
         }
@@ -539,8 +596,4 @@ impl FileStore {
         self.expiry.disarm();
         self.expiry.arm(&self.config, now, oldest);
     }
-}
-
-fn never_expires(message: &StoredMessage) -> bool {
-    !message.header().is_empty() && MessageTtl::of_header(message.header()) == Ok(MessageTtl::Never)
 }

@@ -11,7 +11,7 @@ use super::recovery::checked_config;
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::{DiskJob, hide_dir};
-use crate::store::age::AgeRule;
+use crate::store::age::{AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -168,6 +168,15 @@ impl Store for FileStore {
         Some((first.into(), last.into()))
     }
 
+    fn previous_span_from_source(
+        &self,
+        start: StreamSequence,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Option<(StreamSequence, StreamSequence)> {
+        let (first, last) = self.previous_block_from_source(start.get(), is_wanted)?.into_inner();
+        Some((first.into(), last.into()))
+    }
+
     fn load_previous(
         &mut self,
         filter: &SubjectFilter,
@@ -188,6 +197,9 @@ impl Store for FileStore {
         self.check_open()?;
         let seq = sequence.get();
         let Some(position) = self.position_of(seq) else { return Ok(None) };
+        if let Some(outline) = self.blocks[position].listed(seq) {
+            return Ok(Some(Bytes::copy_from_slice(outline.subject)));
+        }
         Ok(Some(self.read_message(seq, position)?.subject_bytes()))
     }
 
@@ -397,14 +409,20 @@ impl Store for FileStore {
 
     fn set_age_rule(&mut self, rule: AgeRule) {
         self.expiry.set_age_rule(rule);
+        self.arm_alignment();
     }
 
-    fn expire_through(&mut self, last: StreamSequence) -> StoreResult<()> {
-        self.remove_expired(last.get())
+    fn expire_through(&mut self, expired: Expired) -> StoreResult<()> {
+        let last = expired.last.get();
+        match expired.ttls_until {
+            Some(until) => self.end_ttls(last, until),
+            None => self.remove_expired(last),
+        }
     }
 
     fn reset_proposals(&mut self) {
         self.expiry.forget_proposals();
+        self.arm_alignment();
     }
 
     fn next_deadline(&self) -> Option<Timestamp> {

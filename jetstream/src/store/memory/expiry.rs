@@ -4,7 +4,7 @@ use super::record::Record;
 use super::{MemoryStore, Slots, SubjectState, ttl_of};
 use crate::schedules::{ScheduleSource, Schedules};
 use crate::store::StoreEffect;
-use crate::store::age::Aged;
+use crate::store::age::{Aged, rule_cutoff};
 use crate::store::error::StoreResult;
 use crate::store::limits::limit;
 use crate::store::markers::marker_for;
@@ -54,6 +54,8 @@ impl MemoryStore {
         stored: Timestamp,
         now: Timestamp,
     ) {
+        // An append after a truncation may store below the cursor.
+        self.age_cursor = self.age_cursor.min(sequence);
         if let (Some(wheel), Some(expiry)) = (&mut self.wheel, ttl.expiry(stored)) {
             wheel.insert(sequence, expiry);
             self.arm_expiry(None, now);
@@ -103,17 +105,10 @@ impl MemoryStore {
 
     /// Updates the TTL wheel, the schedules and the expiry deadline after a configuration change.
     pub(super) fn update_tracking(&mut self, now: Timestamp) {
-        if !self.config.allow_msg_ttl {
+        if self.config.allow_msg_ttl {
+            self.track_ttls();
+        } else {
             self.wheel = None;
-        } else if self.wheel.is_none() {
-            let mut wheel = TimeWheel::new();
-            for (sequence, slot) in self.slots.from(0) {
-                let record = Record(&slot.record);
-                if let Some(expiry) = ttl_of(record.header()).expiry(record.timestamp()) {
-                    wheel.insert(sequence, expiry);
-                }
-            }
-            self.wheel = Some(wheel);
         }
 
         if !self.config.allow_msg_schedules {
@@ -131,6 +126,20 @@ impl MemoryStore {
 
         self.age_deadline = None;
         self.arm_expiry(None, now);
+    }
+
+    /// Builds the wheel of the times to live, unless there is one.
+    fn track_ttls(&mut self) {
+        if self.wheel.is_none() {
+            let mut wheel = TimeWheel::new();
+            for (sequence, slot) in self.slots.from(0) {
+                let record = Record(&slot.record);
+                if let Some(expiry) = ttl_of(record.header()).expiry(record.timestamp()) {
+                    wheel.insert(sequence, expiry);
+                }
+            }
+            self.wheel = Some(wheel);
+        }
     }
 
     /// Removes expired messages, or asks the stream to remove them.
@@ -155,7 +164,8 @@ impl MemoryStore {
     fn expire_by_age(&mut self, now: Timestamp, budget: &mut usize) -> Option<Duration> {
         let max_age = self.max_age()?;
         let cutoff = now.saturating_sub(max_age);
-        let mut from = self.first;
+        let mut from = self.first.max(self.age_cursor);
+        let mut is_at_cursor = true;
         while *budget > 0 {
             let (sequence, slot) = self.slots.next(from)?;
             let record = Record(&slot.record);
@@ -164,17 +174,27 @@ impl MemoryStore {
             }
             from = sequence.saturating_add(1);
             if ttl_of(record.header()) == MessageTtl::Never {
+                crate::util::work_counter::count(1);
+                // Only progress is charged, or a pass could end at the same place for ever.
+                if is_at_cursor {
+                    self.age_cursor = from;
+                    *budget -= 1;
+                }
                 continue;
             }
 
             let expiry = record.timestamp().saturating_add(max_age);
             if self.leaves_to_stream(expiry, now) {
+                is_at_cursor = false;
                 *budget -= usize::from(self.expire_one(sequence, expiry, now));
                 continue;
             }
             match self.age.decide(sequence, now) {
                 Aged::Remove => _ = self.remove_one(sequence),
-                Aged::SkipThrough(last) => from = last.saturating_add(1),
+                Aged::SkipThrough(last) => {
+                    is_at_cursor = false;
+                    from = last.saturating_add(1);
+                }
                 Aged::Stop => break,
             }
             *budget -= 1;
@@ -184,7 +204,7 @@ impl MemoryStore {
 
     /// Removes the messages up to `last`, except those that never expire.
     pub(super) fn remove_expired(&mut self, last: u64) {
-        let mut from = self.first;
+        let mut from = self.first.max(self.age_cursor);
         while let Some((sequence, slot)) = self.slots.next(from)
             && sequence <= last
         {
@@ -195,21 +215,43 @@ impl MemoryStore {
         }
     }
 
+    /// Removes the messages up to `last` whose time to live ends by `until`.
+    pub(super) fn end_ttls(&mut self, last: u64, until: Timestamp) {
+        // This server may not have heard yet that the stream allows them.
+        self.track_ttls();
+        let mut due: Vec<(u64, Timestamp)> =
+            self.wheel.iter().flat_map(|wheel| wheel.expired(until)).collect();
+        due.retain(|(sequence, _)| *sequence <= last || self.slots.get(*sequence).is_none());
+        due.sort_unstable();
+        for (sequence, expiry) in due {
+            self.remove_one(sequence);
+            if let Some(wheel) = &mut self.wheel {
+                wheel.remove(sequence, expiry);
+            }
+        }
+    }
+
+    /// Makes the first pass of a new leader due, if its followers may have times to live to end.
+    pub(super) fn arm_alignment(&mut self) {
+        if self.config.allow_msg_ttl && !self.has_markers() && self.last > 0 {
+            self.age_deadline = self.age.alignment_due().or(self.age_deadline);
+        }
+    }
+
     fn has_markers(&self) -> bool {
         self.config.subject_delete_marker_ttl >= 1_000_000_000
     }
 
     /// Whether the stream decides about a message that has expired at `expiry`.
     fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
-        self.has_markers()
-            || (self.proposes_expiry && now.saturating_since(expiry) < ttl::MAX_OVERDUE)
+        rule_cutoff(self.has_markers(), self.proposes_expiry, now).is_none_or(|it| it < expiry)
     }
 
     /// Expires messages by their own TTL, in sequence order.
     fn expire_by_ttl(&mut self, now: Timestamp, budget: &mut usize) {
         let Some(wheel) = &self.wheel else { return };
-        let mut expired: Vec<(u64, Timestamp)> = wheel.expired(now).collect();
-        expired.sort_unstable();
+        let cutoff = rule_cutoff(self.has_markers(), self.proposes_expiry, now);
+        let expired = self.age.decide_ttls(wheel, self.last, cutoff, now, &mut self.effects);
         for (sequence, expiry) in expired {
             if *budget == 0 {
                 return;

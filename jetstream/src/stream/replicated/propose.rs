@@ -8,6 +8,7 @@
 use super::{BatchPosition, Change, ReplicatedMessage, StoreRules, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
+use crate::store::age::Expired;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
@@ -565,8 +566,14 @@ impl Stream {
         Ok(())
     }
 
+    /// The earliest time stamp that this leader gives a new message. A mirror gives none.
+    pub(in crate::stream) fn timestamp_floor(&self) -> Option<Timestamp> {
+        self.leader().filter(|_| self.config.mirror.is_none()).map(|leader| leader.latest)
+    }
+
     /// The time stamp of the next message: never before the last one, whichever server's clock gave
-    /// that.
+    /// that, and however far ahead it is. This server's clock may be the wrong one, and the next
+    /// leader would expire a message with its time early.
     fn next_timestamp(&mut self, now: Timestamp) -> Timestamp {
         let Some(leader) = self.leader_mut() else { return now };
         let ahead = leader.latest.saturating_since(now);
@@ -738,10 +745,10 @@ impl Stream {
         self.propose_removal(sequence);
     }
 
-    /// Proposes to remove the expired messages up to `last`. A follower does nothing.
-    pub(in crate::stream) fn propose_expiry(&mut self, last: StreamSequence) {
+    /// Proposes to remove expired messages. A follower does nothing.
+    pub(in crate::stream) fn propose_expiry(&mut self, expired: Expired) {
         if let Some(leader) = self.leader_mut() {
-            leader.proposals.push(Change::Expiry(last));
+            leader.proposals.push(Change::Expiry(expired));
         }
     }
 

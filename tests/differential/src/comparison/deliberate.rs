@@ -545,9 +545,9 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "A replicated work queue removes the jobs that their consumer has skipped",
+        sentence: "A work queue keeps the jobs that their consumer has skipped",
         effect: Effect::Diverges,
-        modes: &[Mode::GoCluster, Mode::Replicas],
+        modes: &[Mode::GoCluster],
         applies: |cx, at| {
             let has_new_filters = ["C", "D", "P"].iter().any(|name| {
                 cx.has_updated(name, "filter_subject") || cx.has_updated(name, "filter_subjects")
@@ -556,11 +556,49 @@ const TABLE: &[Deliberate] = &[
             let reviews =
                 cx.is("CONSUMER.RESET") || cx.is("STREAM.LEADER.STEPDOWN") || cx.step.reloads();
             at.path == "state/A/state/messages"
-                && at.is_left_ahead() == (cx.mode == Mode::Replicas)
+                && at.is_left_ahead()
                 && cx.stream_config("A")["retention"] == "workqueue"
                 && reviews
                 && (was_reset || has_new_filters)
                 && cx.has_same_backlogs()
+        },
+    },
+    Deliberate {
+        sentence: "a late acknowledgement covers the messages past `max_deliver` up to it",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("num_redelivered")
+                && !at.is_left_ahead()
+                && cx.previous(at) != at.left.as_ref()
+                && cx.config(at)["ack_policy"] == "all"
+                && cx.config(at)["max_deliver"].as_i64() > Some(0)
+        },
+    },
+    Deliberate {
+        sentence: "An interest stream releases what `last_per_subject` or a new filter leaves out",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let leaves_out = |config: &Value| {
+                config["deliver_policy"] == "last_per_subject"
+                    || (cx.creates_consumer() && config["max_deliver"].as_i64() > Some(0))
+            };
+            cx.lacks_only_unneeded(at)
+                && cx.stream_config("A")["retention"] == "interest"
+                && cx.configs(|_| true).into_iter().any(leaves_out)
+        },
+    },
+    Deliberate {
+        sentence: "an interest stream waits for its durables with `mem_storage`",
+        effect: Effect::Diverges,
+        modes: &[Mode::Go],
+        applies: |cx, at| {
+            at.path == "state/A/state/messages"
+                && at.is_left_ahead()
+                && cx.stream_config("A")["retention"] == "interest"
+                && cx.steps().any(|step| step.reloads())
+                && cx.configs(|_| true).iter().any(|config| config["mem_storage"] == true)
         },
     },
     Deliberate {
