@@ -49,8 +49,8 @@ pub struct ConsumerEntry {
 }
 
 /// Decides when an unreplicated consumer raises
-/// [`ShardEvent::PullsChanged`](crate::shard::ShardEvent::PullsChanged): once, until the cluster has
-/// taken the requests.
+/// [`ShardEvent::PullsChanged`](crate::shard::ShardEvent::PullsChanged): once, until the cluster
+/// has taken the requests.
 #[derive(Default)]
 pub(crate) struct PullReport {
     /// A request has arrived since the cluster last took them.
@@ -183,7 +183,10 @@ impl ConsumerSet {
         }
         if config.mem_storage && !config.direct {
             self.volatile.insert(id);
-            if config.is_durable() && config.deliver_policy != DeliverPolicy::New {
+            // MQTT creates its consumers again before any client can acknowledge, but never those
+            // of a session that has ended meanwhile.
+            let is_mqtt = !config.answers_pulls();
+            if config.is_durable() && config.deliver_policy != DeliverPolicy::New && !is_mqtt {
                 self.volatile_durables.insert(id);
             }
         }

@@ -32,7 +32,7 @@ use crate::core::internal::{
 };
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
-use ::sublist::Matches;
+use ::sublist::{Matches, Subscription as _};
 use parking_lot::{Mutex, RwLock};
 use parser::mqtt::QoS;
 use parser::mqtt::topic::from_subject;
@@ -49,7 +49,7 @@ const API_TIMEOUT: Duration = Duration::from_secs(5);
 /// When the accounts are first searched for stored sessions, and the longest interval after that.
 const FIRST_SEARCH_MS: u64 = 10_000;
 const MAX_SEARCH_INTERVAL_MS: u64 = 15 * 60 * 1000;
-/// The first search if a restart ends the consumers: a leafnode may publish before any client comes.
+/// The first search if a restart ends the consumers: a leafnode may publish before any client.
 const URGENT_SEARCH_MS: u64 = 100;
 
 /// The low bit of a service subscription's tag; the other bits hold the account id.

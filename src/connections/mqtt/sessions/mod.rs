@@ -313,7 +313,7 @@ pub enum Effect {
     /// Send a message about a session to the server with that hash. If nobody receives a request,
     /// pass [`Takeover::Done`] to [`Sessions::takeover`].
     Takeover(String, IdHash, Takeover),
-    /// Tell [`Sessions::probed`] whether replies of JetStream would reach the server with that hash.
+    /// Tell [`Sessions::probed`] whether replies of JetStream reach the server with that hash.
     Probe(IdHash),
     /// Write to the log.
     Log(Level, String),
