@@ -186,7 +186,7 @@ fn assignments_of_a_meta_group_are_understood_and_written_back_alike() {
                 operations += 1;
             }
         }
-        state.recovered(jetstream::util::time::Timestamp::from_nanos(i64::MAX));
+        state.recovered(|_| true);
         let stream = state.streams("APP").next().expect(&name);
         assert_eq!(stream.assignment.group.peers.len(), 3, "{name}");
         assert_eq!(stream.assignment.stream.unsupported(), None, "{name}");
