@@ -30,7 +30,7 @@ use crate::core::message_trace::{Tracer, Undelivered};
 use crate::core::peers::ClientShared;
 use crate::core::peers::mqtt::MqttReceiver;
 use crate::core::subscription::{Destination, Subscription};
-use ::sublist::{Matches, SubjectHash, Subscription as _};
+use ::sublist::{Matches, SubjectHash, Subscription as _, steps};
 use bytes::Bytes;
 use cluster::links::forwarding::{Served, Side, Source, serve_group, takes};
 use conversions::Conversions;
@@ -58,6 +58,8 @@ const SWEPT_SLOTS: usize = 32;
 const CACHE_LIFETIME_MS: u64 = 60_000;
 /// So many matching subscriptions count as one unit of [work](Stager::charge).
 const SLOTS_PER_WORK: usize = 4;
+/// Serving a receiver counts as so many [`steps`].
+const STEPS_PER_RECEIVER: usize = 4;
 
 /// The kind of connection or internal client that a message comes from or goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -564,6 +566,7 @@ impl Fanout {
     ) -> Delivered {
         // Receivers that do not take the message stage nothing, and a gateway matches the reply.
         stager.charge(matched.slots() / SLOTS_PER_WORK + message.reply.len());
+        steps::add(matched.fan_out() * STEPS_PER_RECEIVER);
         if self.hops.is_empty() {
             self.conversions.reset();
         }
@@ -721,7 +724,10 @@ impl Fanout {
             members,
             start,
             seed,
-            |sub| lookups.member(sub, members.len(), message, exports),
+            |sub| {
+                steps::add(1);
+                lookups.member(sub, members.len(), message, exports)
+            },
             deliver,
             |sub| lookups.has_plain(sub),
         ) {

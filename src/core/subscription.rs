@@ -111,6 +111,11 @@ impl Subscription {
         }
     }
 
+    /// Whether a stream of this server stores its messages.
+    pub(crate) fn is_of_stream(&self) -> bool {
+        matches!(&self.to, Destination::Internal(endpoint) if endpoint.stores())
+    }
+
     fn sid_start(&self) -> usize {
         self.subject_len as usize + self.queue_len.saturating_sub(1) as usize
     }

@@ -42,6 +42,7 @@ mod list;
 mod literals;
 mod notify;
 mod stats;
+pub mod steps;
 pub mod stree;
 pub mod subject;
 mod subscription;

@@ -22,6 +22,7 @@ use crate::interest::{Added, Interest, Removed};
 use crate::literals::Literals;
 use crate::notify::{InterestListener, Watches};
 use crate::stats::SublistStats;
+use crate::steps;
 use crate::subject::{
     SubjectShape, has_empty_token, match_literal, subject_has_wildcard, subjects_overlap,
     subscription_shape,
@@ -302,6 +303,19 @@ impl<S: Subscriber> Sublist<S> {
             false
         });
         found
+    }
+
+    /// Whether there is a plain subscription to exactly this subject, which may have wildcards.
+    /// Other subscriptions do not add to its cost.
+    pub fn has_plain_subscription(&self, subject: &[u8]) -> bool {
+        let Some(shape) = subscription_shape(subject) else { return false };
+        let index = self.index.read();
+        let found = if shape == SubjectShape::Literal {
+            index.literals.get(self.hash(subject), subject)
+        } else {
+            index.trie.get(&self.hasher, subject)
+        };
+        found.is_some_and(|interest| interest.has(None))
     }
 
     /// How many plain and how many queue subscriptions match a published subject. A cached
@@ -593,6 +607,7 @@ impl<S: Subscriber> Index<S> {
             interest.collect(matches);
             true
         });
+        steps::add(matches.slots());
     }
 
     fn visit<'a>(

@@ -20,6 +20,7 @@ use std::ops::Range;
 use crate::arena::Arena;
 use crate::edges::Edges;
 use crate::interest::{Added, Interest, Removed};
+use crate::steps;
 use crate::subject::{FULL_WILDCARD, PARTIAL_WILDCARD, has_empty_token, tokens};
 use crate::subscription::Subscriber;
 use crate::token::NodeToken;
@@ -34,6 +35,8 @@ const FOLDED: u32 = 1 << 31;
 /// A longer subject is split and hashed once before a match, instead of on each branch. For a short
 /// one, that would cost more than it saves.
 const MAX_RESCANNED_BYTES: usize = 256;
+/// Comparing so many bytes of a token counts as one of the [`steps`].
+const BYTES_PER_STEP: usize = 64;
 
 /// Invariants: every node but the root has an interest or a child; `literal_children` counts
 /// the edges from that node; a node with folded `*` has no child, and the root has none folded.
@@ -161,6 +164,13 @@ impl<S: Subscriber> Trie<S> {
         Removed::Last
     }
 
+    /// The subscriptions to exactly this valid subject.
+    pub(crate) fn get(&self, hasher: &RandomState, subject: &[u8]) -> Option<&Interest<S>> {
+        let place = self.find(hasher, subject)?;
+        let node = self.node(place.node);
+        if place.full { node.full.as_ref() } else { node.exact.as_ref() }
+    }
+
     /// Calls `visit` with every interest that matches a published subject, until it returns
     /// false. A subject with an empty token matches nothing.
     pub(crate) fn visit<'a>(
@@ -173,32 +183,37 @@ impl<S: Subscriber> Trie<S> {
             return;
         }
 
-        if subject.len() <= MAX_RESCANNED_BYTES {
-            self.walk(tokens(subject), |token| (token, token_hash(hasher, token)), visit);
+        let spent = if subject.len() <= MAX_RESCANNED_BYTES {
+            self.walk(tokens(subject), |token| (token, token_hash(hasher, token)), visit)
         } else {
             let hashed: SmallVec<[(&[u8], u64); 16]> =
                 tokens(subject).map(|token| (token, token_hash(hasher, token))).collect();
-            self.walk(hashed.iter(), |token| *token, visit);
-        }
+            self.walk(hashed.iter(), |token| *token, visit) + hashed.len()
+        };
+        steps::add(spent);
     }
 
     /// Follows every branch that fits the tokens of `subject`. `with_hash` returns a token's bytes
-    /// and its [`token_hash`].
+    /// and its [`token_hash`]. Returns the number of [`steps`].
     fn walk<'a, 't, T: Iterator + Clone>(
         &'a self,
         subject: T,
         with_hash: impl Fn(T::Item) -> (&'t [u8], u64),
         mut visit: impl FnMut(&'a Interest<S>) -> bool,
-    ) {
+    ) -> usize {
         // Branches still to be followed: a node, its path and the tokens below it.
         let mut branches: SmallVec<[(NodeId, PathHash, T); 8]> = SmallVec::new();
         let mut at = (ROOT, PathHash::ROOT, subject);
+        let mut spent = 0;
         loop {
+            spent += 1;
             let (id, path, mut rest) = at;
             let node = self.node(id);
             let mut next = None;
             if node.folded() > 0 {
-                let interest = match rest.clone().count().cmp(&(node.folded() as usize)) {
+                let left = rest.clone().count();
+                spent += left;
+                let interest = match left.cmp(&(node.folded() as usize)) {
                     Ordering::Less => &None,
                     Ordering::Equal => &node.exact,
                     Ordering::Greater => &node.full,
@@ -206,16 +221,17 @@ impl<S: Subscriber> Trie<S> {
                 if let Some(interest) = interest
                     && !visit(interest)
                 {
-                    return;
+                    return spent;
                 }
             } else if let Some(token) = rest.next() {
                 if let Some(full) = &node.full
                     && !visit(full)
                 {
-                    return;
+                    return spent;
                 }
                 if node.literal_children > 0 {
                     let (token, hash) = with_hash(token);
+                    spent += token.len() / BYTES_PER_STEP;
                     let path = path.then(hash);
                     next = self.literal_child(id, token, path).map(|child| (child, path));
                 }
@@ -229,14 +245,14 @@ impl<S: Subscriber> Trie<S> {
             } else if let Some(exact) = &node.exact
                 && !visit(exact)
             {
-                return;
+                return spent;
             }
 
             at = match next {
                 Some((child, path)) => (child, path, rest),
                 None => match branches.pop() {
                     Some(branch) => branch,
-                    None => return,
+                    None => return spent,
                 },
             };
         }
@@ -251,6 +267,7 @@ impl<S: Subscriber> Trie<S> {
         let mut level: SmallVec<[(NodeId, PathHash); 8]> = SmallVec::new();
         level.push((ROOT, PathHash::ROOT));
         for token in tokens(prefix) {
+            steps::add(level.len() * (1 + token.len() / BYTES_PER_STEP));
             let mut hash = None;
             for (id, path) in std::mem::take(&mut level) {
                 let node = self.node(id);

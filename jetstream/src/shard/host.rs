@@ -138,10 +138,11 @@ pub enum Level {
 
 /// The driver, as the engine sees it. Nothing here may call the engine back.
 pub trait Host {
-    /// Sends a message in an account. Returns whether it had a receiver.
+    /// Sends a message in an account. Returns false if it had no receiver. The driver may defer
+    /// the messages of an account whose matches are costly, in order, and then returns true.
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool;
 
-    /// Like [`Host::send`] for a large payload without a header, which the server need not copy.
+    /// Like [`Host::send`] for a large RAFT message, which the server need not copy.
     /// `payload_crlf` must end in CR LF, which is not part of the message.
     fn send_shared(
         &mut self,
@@ -159,7 +160,9 @@ pub trait Host {
     /// Sends a message in the system account, if there is one.
     fn send_system(&mut self, subject: &str, payload: &[u8]);
 
-    /// Whether the subject has interest in the account.
+    /// Whether the subject has interest in the account. Once an account's costly lookups have used
+    /// up the turn, the driver says so of every subject, and that it is
+    /// [backed up](Host::is_backed_up). So callers need only bound the number of their calls.
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool;
 
     /// Whether somebody subscribes to exactly this subject, as the leader of a consumer does to

@@ -255,7 +255,12 @@ impl Account {
         let _ = self.sublist.remove(subscription);
         count_of_gateway(&self.interest.gateway_removes, std::slice::from_ref(subscription));
         self.interest.changed([subscription], true);
-        self.interest_ended([subscription.subject()]);
+        if subscription.is_of_stream() {
+            // A shard ends hundreds of these in a turn, each with a call of its own.
+            self.interest_ended_later(subscription.subject());
+        } else {
+            self.interest_ended([subscription.subject()]);
+        }
     }
 
     /// Removes many subscriptions, of which some may have been removed already.

@@ -130,6 +130,13 @@ impl Account {
         }
     }
 
+    /// Like `interest_ended`, but leaves every match to the thread `responses`.
+    pub(super) fn interest_ended_later(&self, subject: &[u8]) {
+        if self.reply_index.len() > 0 {
+            self.prune_awaited(subject, Instant::now());
+        }
+    }
+
     #[cold]
     fn prune_awaited(&self, subject: &[u8], deadline: Instant) {
         // Responses that are forwarded to a third account expire only by their timeout.

@@ -12,7 +12,7 @@
 use super::{CACHE_ENTRIES, Delivered, Fanout, Message, Origin, Share, slot_of};
 use crate::core::account::Account;
 use crate::core::subscription::{Destination, Subscription};
-use ::sublist::{Matches, inbox_of};
+use ::sublist::{Matches, inbox_of, steps};
 use eventloop::Stager;
 use std::ops::Range;
 use std::sync::Arc;
@@ -161,6 +161,7 @@ impl Fanout {
             // For the response of a service, the requester's subscriptions in another account
             // decide.
             let is_response = |sub: &Arc<Subscription>| matches!(sub.to, Destination::Responses(_));
+            steps::add(matches.plain().len());
             !matches.is_empty() && !matches.plain().iter().any(is_response)
         })
     }
@@ -211,6 +212,10 @@ fn any_receiver(
     matches: &Matches<Arc<Subscription>>,
     test: impl Fn(&Subscription) -> bool,
 ) -> bool {
-    matches.plain().iter().any(|sub| test(sub))
-        || matches.queues().iter().any(|group| group.members().iter().all(|sub| test(sub)))
+    let passes = |sub: &Arc<Subscription>| {
+        steps::add(1);
+        test(sub)
+    };
+    matches.plain().iter().any(passes)
+        || matches.queues().iter().any(|group| group.members().iter().all(passes))
 }

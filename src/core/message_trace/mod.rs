@@ -14,6 +14,7 @@ use crate::core::account::Account;
 use crate::core::delivery::{Kind, Origin};
 use crate::core::events::ServerInfo;
 use crate::core::internal::{Outgoing, Publisher};
+use crate::core::latency::sampling::header_bytes;
 use crate::core::peers::ClientShared;
 use crate::core::peers::Link;
 use crate::core::server::ServerCore;
@@ -225,6 +226,18 @@ impl Tracer {
             imported: None,
             storing: None,
         }))
+    }
+
+    /// The account in which the trace is published.
+    pub(crate) fn account(&self) -> &Account {
+        &self.account
+    }
+
+    /// About how much memory it takes.
+    pub(crate) fn bytes(&self) -> usize {
+        // Plain structures in memory always serialise.
+        let events = json_write::to_vec(&self.events).map_or(0, |json| json.len());
+        size_of::<Tracer>() + self.destination.len() + header_bytes(&self.request.header) + events
     }
 
     /// Records an event of which one message can have any number, if there is room for it.

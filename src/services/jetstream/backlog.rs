@@ -104,6 +104,11 @@ impl Backlog {
         self.left_in_round == 0
     }
 
+    /// Whether a message of the system account keeps others from their turns.
+    pub fn has_barrier(&self) -> bool {
+        !self.arrived.is_empty()
+    }
+
     /// Takes everything that the inbox has, and begins a round if the last one is over.
     pub fn refill(&mut self) {
         self.inbox.take(&mut self.taken);

@@ -1,6 +1,7 @@
 //! The [`Host`] of a shard: the server's accounts, reached through the worker's publisher.
 
 use super::interests::{Interests, ShardInterests};
+use super::match_budget::{MatchBudget, send_now};
 use super::routing::ApiRouter;
 use super::timed_disk::DiskTimes;
 use super::warnings::Warnings;
@@ -11,7 +12,6 @@ use crate::core::delivery::Kind;
 use crate::core::internal::{
     Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Takes, Watch,
 };
-use crate::core::message_trace;
 use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
 use ::sublist::Matches;
@@ -33,8 +33,6 @@ use sublist::Subscription as _;
 
 type Map<K, V> = HashMap<K, V, RandomState>;
 
-/// A reply of more bytes is not queued on a link that is nearly full.
-const LARGE_REPLY_BYTES: usize = 4 << 10;
 /// The lowest bits of a tag tell what its number stands for; they are zero where it has to be
 /// looked up.
 const KIND_BITS: u32 = 4;
@@ -68,6 +66,7 @@ pub(super) struct Subscriptions {
     clustered: bool,
     disk_times: Arc<DiskTimes>,
     pub warnings: Warnings,
+    pub budget: MatchBudget,
 }
 
 /// A shard's subscription in [`Account::fallbacks`]. It ends when this is dropped.
@@ -194,6 +193,7 @@ impl Subscriptions {
             clustered,
             disk_times,
             warnings: Warnings::default(),
+            budget: MatchBudget::new(server),
         }
     }
 
@@ -309,32 +309,15 @@ impl Host for Driver<'_> {
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
         // No clone of the server here: all shards would write its reference count for every
         // message.
-        let Some(client) = self.subscriptions.client(self.publisher.server(), account, from) else {
-            return false;
-        };
+        let is_known = self.subscriptions.client(self.publisher.server(), account, from).is_some();
+        let Subscriptions { last_sender, budget, .. } = &mut *self.subscriptions;
+        let Some((.., client)) = last_sender.as_ref().filter(|_| is_known) else { return false };
 
-        let bytes = message.header.len() + message.payload.len();
-        let is_large_reply = bytes > LARGE_REPLY_BYTES && message.reply.is_empty();
-        // Nothing paces such replies. Losing one is better than losing the link and its queue.
-        if is_large_reply && self.publisher.would_overrun_link(client.account(), message.to, bytes)
-        {
-            return false;
+        // A group in its owner's account would lose its leader behind deferred messages.
+        if from.is_group() {
+            return send_now(self.publisher, client, message);
         }
-
-        // A backup or another account's origin may have written the header, and the next server
-        // would publish a trace where that says.
-        let untraced = message_trace::disabled_in(message.header);
-        let sent = Message {
-            subject: message.subject,
-            reply: message.reply,
-            header: untraced.as_deref().unwrap_or(message.header),
-            body: message.payload,
-        };
-        if message.to == message.subject {
-            self.publisher.publish(client, &sent)
-        } else {
-            self.publisher.publish_by(client, message.to, &sent)
-        }
+        budget.send(self.publisher, client, message)
     }
 
     fn send_shared(
@@ -358,25 +341,27 @@ impl Host for Driver<'_> {
     }
 
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
-        match self.subscriptions.accounts.get(account) {
-            // A pull consumer asks this for every message that it delivers.
-            Some(found) => {
-                // The API's own subscription matches a direct get, but does not answer it.
+        let may_have_interest = |found: &Account| {
+            // A pull consumer asks this for every message that it delivers. The API's own
+            // subscription matches a direct get, but does not answer it.
+            let lookup = || {
                 (!is_served_by_asset(subject) && self.publisher.knows_listener(found, subject))
                     || has_interest(found, subject)
-            }
+            };
+            self.subscriptions.budget.look_up(found, lookup).unwrap_or(true)
+        };
+        match self.subscriptions.accounts.get(account) {
+            Some(found) => may_have_interest(found),
             None => {
                 let found = self.publisher.server().account(account);
-                found.is_some_and(|found| has_interest(&found, subject))
+                found.is_some_and(|found| may_have_interest(&found))
             }
         }
     }
 
     fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {
-        let Some(account) = self.subscriptions.accounts.get(account) else { return false };
-        let mut matches = Matches::new();
-        account.sublist().match_into(subject, &mut matches);
-        matches.plain().iter().any(|found| found.subject() == subject)
+        let account = self.subscriptions.accounts.get(account);
+        account.is_some_and(|account| account.sublist().has_plain_subscription(subject))
     }
 
     fn set_fallback(&mut self, account: &str, address: &str, is_wanted: bool) {
@@ -562,8 +547,10 @@ impl Host for Driver<'_> {
     }
 
     fn is_backed_up(&self, account: &str, subject: &[u8]) -> bool {
-        let account = self.subscriptions.accounts.get(account);
-        account.is_some_and(|account| self.publisher.is_backed_up(account, subject))
+        let Subscriptions { accounts, budget, .. } = &*self.subscriptions;
+        let Some(account) = accounts.get(account) else { return false };
+        let lookup = || self.publisher.is_backed_up(account, subject);
+        budget.is_backed_up(account) || budget.look_up(account, lookup).unwrap_or(true)
     }
 
     fn unread_bytes(&self, account: &str) -> u64 {

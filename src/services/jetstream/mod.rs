@@ -12,6 +12,7 @@ mod domain;
 mod driver;
 pub(crate) mod inspection;
 mod interests;
+mod match_budget;
 pub mod recovery;
 mod relocation;
 mod requester;

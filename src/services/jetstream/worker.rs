@@ -34,7 +34,7 @@ use crate::base::process::banner;
 use crate::base::process::scheduling::in_background;
 use crate::core::delivery::Kind;
 use crate::core::internal::{Client, Inbox, Publisher, Received, Turn, spawn_owner};
-use crate::core::message_trace::{self, Tracer};
+use crate::core::message_trace::Tracer;
 use crate::core::server::ServerCore;
 use crate::services::server::ServerServices;
 use cluster::raft::storage::StoredLogs;
@@ -71,6 +71,8 @@ const COST_OF_MESSAGE: usize = 256;
 const HOLD: Duration = Duration::from_millis(10);
 /// How often slow clients are looked at meanwhile.
 const HOLD_CHECK: Duration = Duration::from_millis(1);
+/// How long a shard that stops goes on sending deferred messages.
+const MAX_DRAIN: Duration = Duration::from_secs(1);
 /// Most threads that take turns at one shard. All but one can wait for the disk at the same time:
 /// syncs of different streams share the journal's commit. A shard starts with one, and gets another
 /// whenever its last free thread takes a job. The engine runs at most nine jobs other than syncs
@@ -534,6 +536,10 @@ impl WorkerPool {
             worker.drive(|engine, time, out| {
                 engine.commit(time, out);
                 engine.stop(time, out);
+                let until = Instant::now() + MAX_DRAIN;
+                while out.subscriptions.budget.has_deferred() && Instant::now() < until {
+                    out.subscriptions.budget.end_pass(out.publisher);
+                }
             });
             worker.publisher.hand_over();
             worker.sum_up_warnings(None);
@@ -653,8 +659,9 @@ impl Worker {
         }
 
         for tracer in self.traces.1.try_iter() {
-            message_trace::publish(&mut self.publisher, *tracer);
+            self.subscriptions.budget.send_trace(&mut self.publisher, tracer);
         }
+        self.subscriptions.budget.end_pass(&mut self.publisher);
         self.sum_up_warnings(Some(locked.wall));
         self.engine.debug_check();
         self.publish_counts();
@@ -676,6 +683,7 @@ impl Worker {
         if is_requested
             || has_subscriptions_to_end
             || delivers
+            || (self.subscriptions.budget.has_deferred() && !inbox.is_closed())
             || is_due(&self.engine)
             || has_messages
             || self.engine.engine().has_uncommitted()
@@ -731,12 +739,28 @@ impl Worker {
             engine.carry_out(command, time, &mut out);
         }
 
-        for messages in
-            [priority, &mut *backlog].into_iter().filter(|messages| !messages.is_round_over())
-        {
+        // Other accounts would wait for the slowed one behind a barrier, and so would a shutdown.
+        let may_throttle =
+            out.subscriptions.budget.has_deferred() && !backlog.has_barrier() && !inbox.is_closed();
+        for (messages, throttles) in [(priority, false), (&mut *backlog, may_throttle)] {
+            if messages.is_round_over() {
+                continue;
+            }
             let end = Instant::now() + SLICE;
             out.turn_ends = Some(end);
-            let dispatch = |message: Received<'_>| receive(engine, message, traces, time, &mut out);
+            let dispatch = |message: Received<'_>| {
+                let mut cost = 0;
+                if throttles
+                    && let Some(account) = message.account()
+                    && out.subscriptions.budget.throttle(out.publisher, account)
+                {
+                    cost = COST_BETWEEN_CHECKS;
+                    // The round may now last long. The requests that other accounts send meanwhile
+                    // must not add up to the queue limits.
+                    engine.engine_mut().set_backlog(Some(time));
+                }
+                cost + receive(engine, message, traces, time, &mut out)
+            };
             messages.serve(|| Instant::now() >= end, dispatch);
         }
 

@@ -533,6 +533,36 @@ fn a_long_token_is_read_once_however_many_branches_reach_it() {
 }
 
 #[test]
+fn every_kind_of_match_counts_its_nodes_and_its_slots() {
+    let list = List::without_cache();
+    list.insert(plain(&("*.".repeat(100) + "z"))).unwrap();
+    list.insert(remote("wide", "q", 1_000)).unwrap();
+    let deep = "a.".repeat(100) + "a";
+
+    assert!(steps::of(|| list.match_subject(deep.as_bytes())).0 >= 100);
+    assert!(steps::of(|| list.has_interest(deep.as_bytes())).0 >= 100);
+    assert!(steps::of(|| list.num_interest(deep.as_bytes())).0 >= 100);
+    let has_literal = || list.index.read().trie.has_literal_after(&list.hasher, deep.as_bytes());
+    assert!(steps::of(has_literal).0 >= 100);
+    assert!(steps::of(|| list.match_subject(b"wide")).0 >= 1_000);
+    assert!(steps::of(|| list.match_subject(b"a.b")).0 < 10);
+}
+
+#[test]
+fn a_plain_subscription_is_found_by_its_exact_subject() {
+    let list = List::without_cache();
+    let subjects = ["a.b", "a.*.*", "b.>", ">"];
+    insert_all(&list, &subjects);
+    list.insert(member("c", "q")).unwrap();
+    for subject in subjects {
+        assert!(list.has_plain_subscription(subject.as_bytes()), "{subject}");
+    }
+    for subject in ["a.c", "a.*", "a.*.*.>", "b.*", "c", "a..b"] {
+        assert!(!list.has_plain_subscription(subject.as_bytes()), "{subject}");
+    }
+}
+
+#[test]
 fn empty_results_are_shared() {
     for list in [List::with_cache(), List::without_cache()] {
         let (a, b, c) =

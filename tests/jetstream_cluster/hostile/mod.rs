@@ -17,6 +17,7 @@ mod archives;
 mod connection;
 mod deployment;
 mod forms;
+mod load;
 mod surfaces;
 mod tenant;
 mod values;

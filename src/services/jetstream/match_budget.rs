@@ -1,0 +1,299 @@
+//! Each account's share of the matching in one pass of a shard.
+//!
+//! The engine budgets its turns by messages. But an account's subscriptions decide what it costs to
+//! send one, or to look up its interest, and that may be milliseconds. So the driver does both
+//! through [`MatchBudget`], which counts their [`steps`]. Once an account has spent its budget:
+//!
+//! - its messages are deferred, and later passes send them. To the engine they look like messages
+//!   on a slow link: they count as received, and consumers wait while many are queued;
+//! - its lookups are not made until the next pass, and the driver answers so that requests wait.
+//!
+//! Invariants: the messages of an account keep their order, except those of RAFT groups. These and
+//! the system account's are never deferred. An account whose calls are all cheap has no entry here.
+
+use crate::base::logging::Level;
+use crate::core::account::Account;
+use crate::core::internal::{Client, Outgoing as Message, Publisher};
+use crate::core::message_trace::{self, Tracer};
+use crate::core::server::ServerCore;
+use ::sublist::steps;
+use jetstream::shard::Outgoing;
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// A call of up to so many steps is not charged: the engine's own budgets allow for it.
+const FREE_STEPS: usize = 256;
+/// What an account may spend in a pass on messages, and again on lookups: a few milliseconds.
+const BUDGET_STEPS: usize = 250_000;
+/// The most that one lookup is charged. A consumer needs three in one pass to serve a pull request.
+const MAX_LOOKUP_STEPS: usize = BUDGET_STEPS / 4;
+/// Sending so many deferred bytes counts as a step, so that cheap messages end a turn too.
+const BYTES_PER_STEP: usize = 16;
+
+/// What a deferred message takes besides its parts.
+const OVERHEAD_BYTES: usize = 256;
+/// Consumers wait while their account has more deferred deliveries. They have a limit of their own,
+/// so that consumers and publishers do not starve each other.
+const MAX_DELIVERY_BYTES: usize = 256 << 10;
+/// With more deferred bytes, the account's input is slowed down.
+const THROTTLE_BYTES: usize = 1 << 20;
+/// With more deferred bytes, the account's consumers and direct gets wait.
+const BACKED_UP_BYTES: usize = 4 << 20;
+/// With more deferred bytes, further messages are dropped. Timers cannot be slowed down.
+const MAX_DEFERRED_BYTES: usize = 64 << 20;
+
+/// A reply of more bytes is not queued on a link that is nearly full.
+const LARGE_REPLY_BYTES: usize = 4 << 10;
+
+/// The budgets of one shard; see the module.
+pub(super) struct MatchBudget {
+    system_account: Option<u32>,
+    /// The accounts that were charged in this pass or have deferred messages, in the order of their
+    /// turns. The engine makes its lookups through a shared reference.
+    accounts: RefCell<VecDeque<ChargedAccount>>,
+}
+
+#[derive(Default)]
+struct ChargedAccount {
+    id: u32,
+    /// Not reset while messages are deferred, so that new ones queue behind them.
+    message_steps: usize,
+    lookup_steps: usize,
+    /// Each message with its size.
+    deferred: VecDeque<(Deferred, usize)>,
+    deferred_bytes: usize,
+    /// The part of `deferred_bytes` that consumers have delivered.
+    delivery_bytes: usize,
+}
+
+enum Deferred {
+    /// The sender, and the fields of an [`Outgoing`] in their order.
+    Message(Arc<Client>, [Vec<u8>; 5]),
+    Trace(Box<Tracer>),
+}
+
+impl MatchBudget {
+    pub fn new(server: &ServerCore) -> MatchBudget {
+        let system_account = server.system_account().map(|account| account.id);
+        MatchBudget { system_account, accounts: RefCell::default() }
+    }
+
+    /// Sends or defers a message. Returns false if it is known to reach nobody.
+    #[inline]
+    pub fn send(
+        &mut self,
+        publisher: &mut Publisher,
+        from: &Arc<Client>,
+        message: Outgoing<'_>,
+    ) -> bool {
+        let account = from.account();
+        if let Some(charged) = self.over_budget(account) {
+            let Outgoing { to, subject, reply, header, payload } = message;
+            let parts = [to, subject, reply, header, payload].map(<[u8]>::to_vec);
+            return charged.defer(Deferred::Message(from.clone(), parts), publisher.server());
+        }
+
+        let (spent, is_received) = steps::of(|| send_now(publisher, from, message));
+        self.charge(account.id, spent, 0);
+        is_received
+    }
+
+    /// Sends or defers the trace of a stored message.
+    pub fn send_trace(&mut self, publisher: &mut Publisher, tracer: Box<Tracer>) {
+        let id = tracer.account().id;
+        if let Some(charged) = self.over_budget(tracer.account()) {
+            charged.defer(Deferred::Trace(tracer), publisher.server());
+            return;
+        }
+
+        let (spent, ()) = steps::of(|| message_trace::publish(publisher, *tracer));
+        self.charge(id, spent, 0);
+    }
+
+    /// Runs a lookup among the account's subscriptions, unless it has no budget left for that.
+    #[inline]
+    pub fn look_up(&self, account: &Account, lookup: impl FnOnce() -> bool) -> Option<bool> {
+        if self.is_charged_and(account, |it| it.lookup_steps >= BUDGET_STEPS) {
+            return None;
+        }
+        let (spent, found) = steps::of(lookup);
+        self.charge(account.id, 0, spent.min(MAX_LOOKUP_STEPS));
+        Some(found)
+    }
+
+    /// Whether the account's consumers and direct gets must wait for its deferred messages.
+    pub fn is_backed_up(&self, account: &Account) -> bool {
+        self.is_charged_and(account, |it| {
+            it.delivery_bytes > MAX_DELIVERY_BYTES || it.deferred_bytes > BACKED_UP_BYTES
+        })
+    }
+
+    /// Whether any message is deferred.
+    #[inline]
+    pub fn has_deferred(&self) -> bool {
+        self.accounts.borrow().iter().any(|it| !it.deferred.is_empty())
+    }
+
+    /// Call this before dispatching a message of the account. If the account is far behind, this
+    /// spends its turn on deferred messages and returns true. Its input then fills the inbox, which
+    /// holds its publishers back.
+    pub fn throttle(&mut self, publisher: &mut Publisher, account: &Account) -> bool {
+        let behind = self.over_budget(account).filter(|it| it.deferred_bytes > THROTTLE_BYTES);
+        let Some(charged) = behind else { return false };
+        charged.send_deferred(publisher);
+        true
+    }
+
+    /// Gives one account with deferred messages its turn, and renews the budgets.
+    pub fn end_pass(&mut self, publisher: &mut Publisher) {
+        let accounts = self.accounts.get_mut();
+        accounts.retain_mut(|charged| {
+            charged.lookup_steps = 0;
+            !charged.deferred.is_empty()
+        });
+
+        let Some(mut next) = accounts.pop_front() else { return };
+        next.send_deferred(publisher);
+        if !next.deferred.is_empty() {
+            accounts.push_back(next);
+        }
+    }
+
+    #[inline]
+    fn is_charged_and(&self, account: &Account, test: impl Fn(&ChargedAccount) -> bool) -> bool {
+        self.accounts.borrow().iter().any(|it| it.id == account.id && test(it))
+    }
+
+    /// The account's entry, if its messages must be deferred.
+    #[inline]
+    fn over_budget(&mut self, account: &Account) -> Option<&mut ChargedAccount> {
+        let mut all = self.accounts.get_mut().iter_mut();
+        all.find(|it| it.id == account.id && it.message_steps >= BUDGET_STEPS)
+    }
+
+    #[inline]
+    fn charge(&self, id: u32, message_steps: usize, lookup_steps: usize) {
+        if message_steps.max(lookup_steps) <= FREE_STEPS || Some(id) == self.system_account {
+            return;
+        }
+
+        let mut accounts = self.accounts.borrow_mut();
+        if let Some(charged) = accounts.iter_mut().find(|it| it.id == id) {
+            charged.message_steps = charged.message_steps.saturating_add(message_steps);
+            charged.lookup_steps += lookup_steps;
+            return;
+        }
+        accounts.push_back(ChargedAccount {
+            id,
+            message_steps,
+            lookup_steps,
+            ..Default::default()
+        });
+    }
+}
+
+impl ChargedAccount {
+    /// Queues a message. Returns false if there is no room for it.
+    #[cold]
+    fn defer(&mut self, message: Deferred, server: &ServerCore) -> bool {
+        if self.deferred_bytes > MAX_DEFERRED_BYTES {
+            let name = &message.account().name;
+            let text = format!(
+                "JetStream drops messages for account {name:?}: matching its subscriptions takes too long"
+            );
+            server.log.limited(Level::Warn, Instant::now(), format_args!("{text}"));
+            return false;
+        }
+
+        let bytes = OVERHEAD_BYTES + message.bytes();
+        self.deferred_bytes += bytes;
+        if message.is_delivery() {
+            self.delivery_bytes += bytes;
+        }
+        self.deferred.push_back((message, bytes));
+        true
+    }
+
+    /// Sends the oldest messages, for the steps of one budget.
+    fn send_deferred(&mut self, publisher: &mut Publisher) {
+        let mut left = BUDGET_STEPS;
+        while left > 0
+            && let Some((message, bytes)) = self.deferred.pop_front()
+        {
+            self.deferred_bytes -= bytes;
+            if message.is_delivery() {
+                self.delivery_bytes -= bytes;
+            }
+            let (spent, ()) = steps::of(|| message.send(publisher));
+            left = left.saturating_sub(spent).saturating_sub(bytes / BYTES_PER_STEP);
+        }
+    }
+}
+
+impl Deferred {
+    fn account(&self) -> &Account {
+        match self {
+            Deferred::Message(from, _) => from.account(),
+            Deferred::Trace(tracer) => tracer.account(),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Deferred::Message(_, parts) => parts.iter().map(Vec::len).sum(),
+            Deferred::Trace(tracer) => tracer.bytes(),
+        }
+    }
+
+    fn is_delivery(&self) -> bool {
+        matches!(self, Deferred::Message(_, [to, subject, ..]) if to != subject)
+    }
+
+    fn send(self, publisher: &mut Publisher) {
+        match self {
+            Deferred::Message(from, parts) => {
+                let [to, subject, reply, header, payload] = parts.each_ref().map(Vec::as_slice);
+                // Whatever their size: together, the deferred messages could overrun a link.
+                if !publisher.would_overrun_link(from.account(), to, header.len() + payload.len()) {
+                    publish(publisher, &from, Outgoing { to, subject, reply, header, payload });
+                }
+            }
+            Deferred::Trace(tracer) => message_trace::publish(publisher, *tracer),
+        }
+    }
+}
+
+/// Sends a message whatever it costs. Returns whether it had a receiver.
+#[inline]
+pub(super) fn send_now(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> bool {
+    let bytes = message.header.len() + message.payload.len();
+    let is_large_reply = bytes > LARGE_REPLY_BYTES && message.reply.is_empty();
+    // Nothing paces such replies. Losing one is better than losing the link and its queue.
+    if is_large_reply && publisher.would_overrun_link(from.account(), message.to, bytes) {
+        return false;
+    }
+    publish(publisher, from, message)
+}
+
+#[inline]
+fn publish(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> bool {
+    // A backup or another account's origin may have written the header, and the next server would
+    // publish a trace where that says.
+    let untraced = message_trace::disabled_in(message.header);
+    let sent = Message {
+        subject: message.subject,
+        reply: message.reply,
+        header: untraced.as_deref().unwrap_or(message.header),
+        body: message.payload,
+    };
+    if message.to == message.subject {
+        publisher.publish(from, &sent)
+    } else {
+        publisher.publish_by(from, message.to, &sent)
+    }
+}
+
+#[cfg(test)]
+mod tests;

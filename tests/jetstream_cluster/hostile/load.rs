@@ -1,0 +1,106 @@
+//! A tenant makes each match take milliseconds, and has a shard send thousands of messages at once.
+//!
+//! The oracle is an order, not a time: the victim, on the same shard, must finish a series of round
+//! trips before the tenant has half of its messages.
+
+use crate::harness::{Client, is_wanted};
+use serde_json::{Value, json};
+use std::time::Duration;
+use support::Server;
+
+const ACCOUNTS: &str = "accounts {
+  SYS {}
+  A { jetstream: enabled, users: [{ user: a, password: p }] }
+  V { jetstream: enabled, users: [{ user: v, password: p }] }
+}
+system_account: SYS";
+
+const MESSAGES: usize = 4_000;
+const ROUND_TRIPS: usize = 20;
+const MAX_RESIDENT_BYTES: u64 = 400 << 20;
+
+/// Makes the server send a message to each [`costly`] subject. The stream `S` has one message.
+type Attack = fn(&mut Client);
+
+const ATTACKS: [(&str, Attack); 7] = [
+    ("acknowledgements", |tenant| request_all(tenant, "S", "")),
+    ("direct-gets", |tenant| request_all(tenant, "$JS.API.DIRECT.GET.S", r#"{"seq":1}"#)),
+    ("api-replies", |tenant| request_all(tenant, "$JS.API.STREAM.INFO.S", "")),
+    ("republish", |tenant| {
+        let republish = json!({ "src": "p.*", "dest": costly("$1") });
+        tenant.create_stream(json!({ "name": "P", "subjects": ["p.*"], "republish": republish }));
+        (0..MESSAGES).for_each(|n| tenant.send(&format!("p.{n}"), "", &[], b""));
+    }),
+    ("traces", |tenant| {
+        for n in 0..MESSAGES {
+            tenant.send("S", "", &[("Nats-Trace-Dest", costly(n).as_str())], b"");
+        }
+    }),
+    ("deliveries", |tenant| {
+        open_pulls(tenant);
+        (0..MESSAGES).for_each(|_| tenant.send("S", "", &[], b""));
+    }),
+    ("ended-pulls", |tenant| {
+        open_pulls(tenant);
+        tenant.send("$JS.API.CONSUMER.DELETE.S.c", "deleted", &[], b"");
+    }),
+];
+
+/// A subject that takes every branch of [`subscribe_overlapping`], and matches none.
+fn costly(last: impl std::fmt::Display) -> String {
+    format!("r.{}{last}", "a.".repeat(251))
+}
+
+fn subscribe_overlapping(client: &mut Client) {
+    for mix in 0..2_048_u32 {
+        let start: String =
+            (0..11).map(|bit| if mix & (1 << bit) == 0 { "a." } else { "*." }).collect();
+        client.send_subscription(&format!("r.{start}{}z", "*.".repeat(240)));
+    }
+}
+
+fn request_all(tenant: &mut Client, subject: &str, body: &str) {
+    (0..MESSAGES).for_each(|n| tenant.send(subject, &costly(n), &[], body.as_bytes()));
+}
+
+fn open_pulls(tenant: &mut Client) {
+    let config = json!({
+        "durable_name": "c", "deliver_policy": "new", "ack_policy": "none", "max_waiting": MESSAGES,
+    });
+    tenant.create_consumer("S", config);
+    request_all(tenant, "$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
+    assert_eq!(tenant.api_ok("CONSUMER.INFO.S.c", Value::Null)["num_waiting"], MESSAGES);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_hostile_tenant_with_costly_subscriptions_delays_only_itself() {
+    for (name, attack) in ATTACKS.into_iter().filter(|(name, _)| is_wanted(name)) {
+        println!("{name}");
+        let store = tempfile::tempdir().expect("a directory");
+        let dir = store.path().display();
+        let server =
+            Server::start(&format!("jetstream {{ store_dir: \"{dir}\", shards: 1 }}\n{ACCOUNTS}"));
+        let [mut tenant, mut receiver, mut victim] =
+            ["a", "a", "v"].map(|user| Client::connect(server.address(), user));
+        victim.create_stream(json!({ "name": "LIVE", "storage": "memory" }));
+        tenant.create_stream(json!({ "name": "S", "allow_direct": true }));
+        tenant.publish("S", "first");
+        subscribe_overlapping(&mut receiver);
+        receiver.subscribe("r.>");
+
+        attack(&mut tenant);
+        receiver.next_message();
+        for seq in 1..=ROUND_TRIPS {
+            assert_eq!(victim.request("LIVE", "").json()["seq"], seq, "{name}");
+        }
+
+        receiver.flush();
+        let received = std::iter::from_fn(|| receiver.try_next_message(Duration::ZERO)).count();
+        assert!(received < MESSAGES / 2, "{name}: the victim has waited for {received} messages");
+        // The tenant is still served.
+        receiver.next_message();
+        let resident = server.resident_bytes();
+        assert!(resident < MAX_RESIDENT_BYTES, "{name}: the server takes {resident} bytes");
+    }
+}
