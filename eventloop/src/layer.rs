@@ -20,12 +20,18 @@ use crate::egress::{Chunk, Egress, Framer, Staged, WriteResult, write_chunks};
 use mio::net::TcpStream;
 use smallvec::SmallVec;
 use std::io;
+use std::time::{Duration, Instant};
 
 /// Plain bytes that are encoded together.
 pub(crate) const FLUSH_BYTES: usize = 256 * 1024;
 /// Plain bytes that are encoded for one connection before others get their turn: compressing this
 /// much takes a few milliseconds.
 pub(crate) const TURN_BYTES: usize = 1024 * 1024;
+/// Encoding that is slower than this counts as more bytes of a turn. The sender of the bytes
+/// decides how well they compress or convert.
+const NANOS_PER_BYTE: u128 = 4;
+/// Encoding fewer plain bytes is not worth reading the clock.
+pub(crate) const TIMED_BYTES: usize = 4 * 1024;
 
 /// The result of decoding received bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -116,6 +122,8 @@ pub(crate) struct Layers {
     is_closing: bool,
     /// The last flush was put off because another thread was writing.
     awaits_writer: bool,
+    /// See [`Layers::take_encode_time`].
+    encode_time: Duration,
 }
 
 impl Layers {
@@ -214,8 +222,13 @@ impl Layers {
         self.is_closing = true;
     }
 
-    /// Takes chunks from the egress queue and encodes them. Returns how many plain bytes they had;
-    /// no chunks mean that nothing is to be sent.
+    /// Returns the time spent on encoding since the last call.
+    pub(crate) fn take_encode_time(&mut self) -> Duration {
+        std::mem::take(&mut self.encode_time)
+    }
+
+    /// Takes chunks from the egress queue and encodes them. Returns how much of [`TURN_BYTES`] that
+    /// has used; no chunks mean that nothing is to be sent.
     pub(crate) fn take(
         &mut self,
         egress: &Egress,
@@ -223,9 +236,12 @@ impl Layers {
         recycle: &mut dyn FnMut(Vec<u8>),
     ) -> usize {
         let plain = egress.take(chunks, FLUSH_BYTES);
+        let began = (plain >= TIMED_BYTES).then(Instant::now);
         for layer in self.stack.iter_mut().rev() {
             layer.encode(chunks, recycle);
         }
+        let took = began.map_or(Duration::ZERO, |began| began.elapsed());
+        self.encode_time += took;
 
         // Closing bytes follow all other output, and each layer's pass through those below it.
         if plain == 0
@@ -243,7 +259,7 @@ impl Layers {
         }
 
         egress.recount(plain, chunks.iter().map(Chunk::len).sum());
-        plain
+        plain.max((took.as_nanos() / NANOS_PER_BYTE).min(TURN_BYTES as u128) as usize)
     }
 
     /// Encodes what the egress queue holds and writes it to the socket, for a connection without

@@ -106,6 +106,7 @@ struct Entry<C> {
     /// The carried bytes hold complete commands.
     carry_more: bool,
     in_ready: bool,
+    in_to_encode: bool,
     /// The socket may have bytes.
     readable: bool,
     /// See [`Io::input_at`].
@@ -169,6 +170,10 @@ pub struct Core<S: Service> {
     to_flush: VecDeque<Token>,
     /// The number of entries taken from `to_flush` since the start.
     flushed: u64,
+    /// Connections whose layers wait for a turn to encode their output, each listed once.
+    to_encode: VecDeque<Token>,
+    /// The time that layers have spent on encoding in this pass.
+    encode_time: Duration,
     /// Connections that staged something for a queue of this process since the last hand-over, with
     /// that queue.
     sink_producers: Vec<(Token, SinkId)>,
@@ -261,6 +266,7 @@ impl<S: Service> Core<S> {
             wanted: 0,
             carry_more: false,
             in_ready: false,
+            in_to_encode: false,
             readable: false,
             input_at: self.now,
             read_closed: false,
@@ -474,6 +480,8 @@ impl<S: Service> Reactor<S> {
             ready: Vec::new(),
             to_flush: VecDeque::new(),
             flushed: 0,
+            to_encode: VecDeque::new(),
+            encode_time: Duration::ZERO,
             sink_producers: Vec::new(),
             listeners: Vec::new(),
             reserved_from: RawFd::MAX,
@@ -596,6 +604,7 @@ impl<S: Service> Reactor<S> {
             }
         }
 
+        core.encode_some();
         core.flush_some();
         for n in 0..core.listeners.len() {
             if core.listeners[n].as_ref().is_some_and(|l| l.ready) {
@@ -633,7 +642,10 @@ impl<S: Service> Core<S> {
     /// Whether the next pass has something to do without any event.
     fn is_busy(&self) -> bool {
         let accepting = self.listeners.iter().flatten().any(|l| l.ready);
-        !self.ready.is_empty() || !self.to_flush.is_empty() || accepting
+        !self.ready.is_empty()
+            || !self.to_flush.is_empty()
+            || !self.to_encode.is_empty()
+            || accepting
     }
 
     fn fire(&mut self, service: &mut S, timer: Timer) {

@@ -1,7 +1,8 @@
-//! The reactor without sockets. Its service takes lines as commands.
+//! The reactor, driven by hand. Its service takes lines as commands.
 
 use super::*;
-use crate::egress::{HOLD_ABOVE_BYTES, Recovery};
+use crate::egress::{HOLD_ABOVE_BYTES, Recovery, Staged};
+use crate::layer::{CloseReason, Decoded, Layer, TIMED_BYTES};
 use crate::tls::Handshake;
 use std::net::SocketAddr;
 
@@ -188,4 +189,50 @@ fn a_reader_beyond_its_limit_is_closed_and_its_publisher_is_not() {
     assert_eq!(rig.service.ends, ["SlowConsumerPending"]);
     assert!(!rig.reactor.core().is_open(reader));
     assert_eq!(rig.ask(publisher, "on\n"), "on\n");
+}
+
+/// A layer that changes nothing, and takes a measurable time for that.
+struct Unchanged;
+
+impl Layer for Unchanged {
+    fn decode(&mut self, _: &mut [u8], filled: usize) -> Result<Decoded, String> {
+        Ok(Decoded { filled, ..Decoded::default() })
+    }
+
+    fn encode(&mut self, _: &mut Staged, _: &mut dyn FnMut(Vec<u8>)) {
+        let began = Instant::now();
+        while began.elapsed().is_zero() {
+            std::hint::spin_loop();
+        }
+    }
+
+    fn close(&mut self, _: &CloseReason, _: &mut Staged) {}
+}
+
+/// Sixteen HTTP event streams once held their reactor for seconds in each pass.
+#[test]
+fn much_output_waits_for_the_next_pass_when_layers_have_used_up_this_one() {
+    let mut rig = Rig::new();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let ours = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    ours.set_nonblocking(true).unwrap();
+    let core = rig.reactor.core();
+    let socket = TcpStream::from_std(ours);
+    let token = core.adopt(socket, LIMITS, |io| io.add_layer(Box::new(Unchanged))).unwrap();
+    let egress = core.entry(token).unwrap().egress.clone();
+
+    core.encode_time = write::ENCODE_TIME_PER_PASS;
+    for (bytes, pending) in [(1, 0), (TIMED_BYTES, TIMED_BYTES)] {
+        core.with(&mut rig.service, token, |_, (), io| {
+            io.reply().resize(bytes, b'x');
+            io.hand_over_now();
+        });
+        core.flush(token);
+        assert_eq!(egress.pending_bytes(), pending);
+    }
+    assert!(core.is_busy() && core.to_encode.len() == 1);
+
+    core.encode_some();
+    assert_eq!(egress.pending_bytes(), 0);
+    assert!(core.to_encode.is_empty() && !core.encode_time.is_zero());
 }

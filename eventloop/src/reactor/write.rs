@@ -4,11 +4,14 @@ use super::service::{Cause, DeadlineAction, Service};
 use super::{Core, Entry, KIND_WRITE_DEADLINE};
 use crate::Token;
 use crate::egress::DeadlineCheck;
-use crate::layer::Flushed;
-use crate::mailbox::Note;
+use crate::layer::{Flushed, TIMED_BYTES};
+use std::time::Duration;
 
 /// Connections with output of a wide fan-out, or of other threads, that are written to in one pass.
 const FLUSHES_PER_PASS: usize = 256;
+/// After layers have encoded for so long in one pass, connections with much output take turns in
+/// the following passes. One message can go to many, and each compresses or converts it anew.
+pub(super) const ENCODE_TIME_PER_PASS: Duration = Duration::from_millis(10);
 
 impl<S: Service> Core<S> {
     /// Writes for the connections of this reactor whose transport only it may use.
@@ -25,6 +28,20 @@ impl<S: Service> Core<S> {
             let Some(token) = self.to_flush.pop_front() else { return };
             self.flushed += 1;
             self.flush(token);
+        }
+    }
+
+    /// Renews the time for encoding, and gives it first to the connections that have waited for it.
+    pub(super) fn encode_some(&mut self) {
+        self.encode_time = Duration::ZERO;
+        for _ in 0..self.to_encode.len().min(FLUSHES_PER_PASS) {
+            let Some(token) = self.to_encode.pop_front() else { return };
+            let Some(entry) = self.entry(token) else { continue };
+            entry.in_to_encode = false;
+            self.flush(token);
+            if self.encode_time >= ENCODE_TIME_PER_PASS {
+                return;
+            }
         }
     }
 
@@ -46,6 +63,12 @@ impl<S: Service> Core<S> {
         let egress = &entry.egress;
         let layers = entry.layers.as_deref_mut();
         let flushed = match (&mut entry.tls, layers) {
+            (_, Some(_))
+                if self.encode_time >= ENCODE_TIME_PER_PASS
+                    && egress.pending_bytes() >= TIMED_BYTES =>
+            {
+                Flushed::Later
+            }
             (Some(tls), layers) => tls.flush(egress, layers, socket, buffers, &mut recycle),
             (None, Some(layers)) => layers.flush(egress, socket, &mut recycle),
             (None, None) => {
@@ -54,10 +77,17 @@ impl<S: Service> Core<S> {
             }
         };
 
+        if let Some(layers) = &mut entry.layers {
+            self.encode_time += layers.take_encode_time();
+        }
         match flushed {
             Flushed::Done => {}
             Flushed::Full => egress.mark_blocked(now),
-            Flushed::Later => mailbox.record(Note::Flush(token)),
+            Flushed::Later => {
+                if !std::mem::replace(&mut entry.in_to_encode, true) {
+                    self.to_encode.push_back(token);
+                }
+            }
             Flushed::Broken(error) => egress.mark_broken(error),
         }
     }

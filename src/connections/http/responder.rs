@@ -11,9 +11,10 @@ use eventloop::{Chunk, CloseReason, Decoded, Layer, Staged};
 use jetstream::api::error::{ApiError, ErrorKind};
 use parking_lot::Mutex;
 use parser::headers;
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
-use std::io::Write;
+use serde::ser::SerializeMap;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::{Value, json};
+use std::borrow::Cow;
 use std::sync::Arc;
 
 const NOT_JETSTREAM: &str = "not a reply of JetStream";
@@ -277,27 +278,10 @@ impl Responder {
             self.begin_events();
         }
 
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let mut event = json!({"subject": text(subject)});
-        if !reply.is_empty() {
-            event["reply"] = text(reply).into();
-        }
-        let mut fields = Map::new();
-        for (name, value) in headers::fields(header) {
-            if let Value::Array(values) = fields.entry(text(name)).or_insert_with(|| json!([])) {
-                values.push(text(value).into());
-            }
-        }
-        if !fields.is_empty() {
-            event["headers"] = fields.into();
-        }
-        match std::str::from_utf8(body) {
-            Ok(data) => event["data"] = data.into(),
-            Err(_) => event["data_base64"] = BASE64.encode(body).into(),
-        }
-
+        self.output.extend_from_slice(b"data: ");
         // Writing to memory does not fail.
-        let _ = write!(self.output, "data: {event}\n\n");
+        let _ = serde_json::to_writer(&mut self.output, &Event { subject, reply, header, body });
+        self.output.extend_from_slice(b"\n\n");
     }
 
     fn respond(&mut self, status: u16, fields: &[u8], body: &[u8]) {
@@ -343,6 +327,61 @@ impl Responder {
         }
         self.output.extend_from_slice(head.as_bytes());
         self.output.extend_from_slice(fields);
+    }
+}
+
+/// A message as an event shows it. It allocates nothing for each header field, because a message
+/// may have a hundred thousand.
+struct Event<'a> {
+    subject: &'a [u8],
+    reply: &'a [u8],
+    header: &'a [u8],
+    body: &'a [u8],
+}
+
+/// The name and the value of a header field.
+type Field<'a> = (Cow<'a, str>, &'a [u8]);
+
+/// Fields that are sorted by name, written as a map from each name to its values.
+struct FieldMap<'a>(&'a [Field<'a>]);
+
+/// Fields of one name, written as the list of their values.
+struct FieldValues<'a>(&'a [Field<'a>]);
+
+impl Serialize for Event<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut fields: Vec<Field<'_>> = headers::fields(self.header)
+            .map(|(name, value)| (String::from_utf8_lossy(name), value))
+            .collect();
+        // Stable, so that the values of a name keep their order.
+        fields.sort_by(|(one, _), (other, _)| one.cmp(other));
+
+        let mut event = serializer.serialize_map(None)?;
+        match std::str::from_utf8(self.body) {
+            Ok(data) => event.serialize_entry("data", data)?,
+            Err(_) => event.serialize_entry("data_base64", &BASE64.encode(self.body))?,
+        }
+        if !fields.is_empty() {
+            event.serialize_entry("headers", &FieldMap(&fields))?;
+        }
+        if !self.reply.is_empty() {
+            event.serialize_entry("reply", &String::from_utf8_lossy(self.reply))?;
+        }
+        event.serialize_entry("subject", &String::from_utf8_lossy(self.subject))?;
+        event.end()
+    }
+}
+
+impl Serialize for FieldMap<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let runs = self.0.chunk_by(|one, next| one.0 == next.0);
+        serializer.collect_map(runs.filter_map(|run| Some((&run.first()?.0, FieldValues(run)))))
+    }
+}
+
+impl Serialize for FieldValues<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.iter().map(|field| String::from_utf8_lossy(field.1)))
     }
 }
 
@@ -427,6 +466,16 @@ impl Layer for Encoder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_event_lists_the_values_of_each_header_in_their_order() {
+        let header = b"NATS/1.0\r\nb: 2\r\na: \"\r\nb: 1\r\n\r\n";
+        let event = Event { subject: b"s", reply: b"r", header, body: b"\n" };
+        assert_eq!(
+            serde_json::to_string(&event).expect("JSON"),
+            r#"{"data":"\n","headers":{"a":["\""],"b":["2","1"]},"reply":"r","subject":"s"}"#
+        );
+    }
 
     #[test]
     fn a_missing_key_and_a_missing_quorum_keep_their_status() {
