@@ -11,6 +11,9 @@ use sublist::gsl::Patterns;
 pub const MAX_REQUEST_BYTES: usize = 512 * 1024;
 /// A page of a list ends with the asset whose configuration takes it to this size.
 pub const MAX_PAGE_BYTES: usize = 512 * 1024;
+/// The JSON of the subjects on one page of a stream's info. Subjects of up to 167 bytes still come
+/// 100,000 at a time, as from the Go server: some clients read only the first page.
+pub(crate) const MAX_SUBJECTS_PAGE_BYTES: usize = 16 << 20;
 
 /// The longest filter. No record of a store, also of a Go server's, has a longer subject.
 const MAX_FILTER_BYTES: usize = 0xffff;

@@ -2,13 +2,14 @@ import { PAGE_SIZE, type StreamInfo } from "../../nats/assets";
 import type { Session } from "../../nats/session";
 import { pattern } from "../../nats/subjects";
 import { count } from "../../text/format";
+import type { Int } from "../../text/json";
 import { Filters } from "../../ui/form";
 import { Card, Empty, Link } from "../../ui/layout";
 import { Loaded, ONCE, useQuery } from "../../ui/query";
 import { changed, offset, parameter } from "../../ui/route";
 import { Pager, Table } from "../../ui/table";
 
-/** The API sends this many subjects at a time, and cannot be asked for fewer. */
+/** The API sends this many subjects at a time unless they are long, and cannot be asked for fewer. */
 const BATCH = 100_000;
 /** More subjects than this are listed only on request. */
 const MANY = 20_000;
@@ -35,11 +36,16 @@ function Counts({ stream, filter }: { stream: string; filter: string }) {
   const within = offset() % BATCH;
   const start = offset() - within;
   async function load(session: Session) {
-    const { state, total } = await session.api<StreamInfo & { total: number }>("STREAM.INFO", [stream], {
-      subjects_filter: pattern(filter),
-      offset: start,
-    });
-    return { total, rows: Object.entries(state.subjects ?? {}) };
+    let rows: [string, Int][] = [];
+    for (;;) {
+      const { state, total } = await session.api<StreamInfo & { total: number }>("STREAM.INFO", [stream], {
+        subjects_filter: pattern(filter),
+        offset: start + rows.length,
+      });
+      const page = Object.entries(state.subjects ?? {});
+      rows = rows.concat(page);
+      if (page.length === 0 || rows.length >= Math.min(BATCH, total - start)) return { total, rows };
+    }
   }
   const query = useQuery(load, [stream, filter, start], ONCE);
   return (

@@ -3,12 +3,11 @@
 //! Invariant: the metadata that only replies carry is added to a copy, and never stored.
 
 use crate::api::level;
-use crate::api::responses::{Alternate, ClusterInfo, StreamInfo};
+use crate::api::limits::MAX_SUBJECTS_PAGE_BYTES;
+use crate::api::responses::{Alternate, ClusterInfo, SUBJECTS_LIMIT, StreamInfo};
 use crate::config::{Placement, RetentionPolicy};
 use crate::guarantees::answering_mirror;
 use crate::shard::ShardContext;
-use crate::store::Store;
-use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::stream::Stream;
 use crate::stream::sourcing::StreamSourceInfo;
@@ -112,16 +111,51 @@ pub struct StreamView {
     pub stale_reads: Option<String>,
 }
 
-/// The message count of each subject that matches `filter`.
-pub(crate) fn subjects_of(store: &mut dyn Store, filter: &str) -> StoreResult<Vec<(String, u64)>> {
-    let totals = store.subjects_totals(filter.as_bytes())?;
-    let text = |subject: &[u8]| String::from_utf8_lossy(subject).into_owned();
-    Ok(totals.iter().map(|(subject, total)| (text(subject), *total)).collect())
+/// A subject with the number of its messages.
+type SubjectTotal = (Box<[u8]>, u64);
+
+/// The number of subjects on a page, so that none exceeds [`MAX_SUBJECTS_PAGE_BYTES`].
+///
+/// It is the same at every offset, because nats.js asks for multiples of the first page's limit.
+/// Halving keeps it from changing with every new subject.
+pub(crate) fn subjects_per_page(all: &[SubjectTotal]) -> usize {
+    // The bytes before each subject, and those of all.
+    let (mut starts, mut bytes) = (vec![0_usize], 0_usize);
+    for (subject, _) in all {
+        bytes += json_bytes(subject);
+        starts.push(bytes);
+    }
+    let fits = |limit: usize| {
+        let ends = starts.iter().skip(limit.min(all.len()));
+        starts.iter().zip(ends).all(|(start, end)| end - start <= MAX_SUBJECTS_PAGE_BYTES)
+    };
+
+    let mut limit = SUBJECTS_LIMIT;
+    while limit > 1 && !fits(limit) {
+        limit /= 2;
+    }
+    limit
+}
+
+/// The most bytes that a subject takes inside a JSON string.
+fn json_bytes(subject: &[u8]) -> usize {
+    let escaped = |byte: &u8| -> usize {
+        match *byte {
+            0..=0x1f | b'<' | b'>' | b'&' => 6,
+            // Invalid UTF-8 is replaced.
+            0x80..=0xff => 3,
+            b'"' | b'\\' => 2,
+            _ => 1,
+        }
+    };
+    subject.iter().map(escaped).sum()
 }
 
 /// The subjects of a page with their totals.
-pub(crate) fn page_of_subjects(all: &[(String, u64)]) -> Option<BTreeMap<String, u64>> {
-    (!all.is_empty()).then(|| all.iter().cloned().collect())
+pub(crate) fn page_of_subjects(page: &[SubjectTotal]) -> Option<BTreeMap<String, u64>> {
+    let text = |subject: &[u8]| String::from_utf8_lossy(subject).into_owned();
+    (!page.is_empty())
+        .then(|| page.iter().map(|(subject, total)| (text(subject), *total)).collect())
 }
 
 /// The filter a client gave; empty for everything.

@@ -3,14 +3,14 @@
 //! Invariant: the reply to a change waits until that is durable.
 
 use super::consumer::ConsumerApi;
-use super::info::{InfoOptions, filter_of, page_of_subjects, subjects_of};
+use super::info::{InfoOptions, filter_of, page_of_subjects, subjects_per_page};
 use super::request::{ApiResponse, ApiResult, Request, Served};
 use crate::api::error::ErrorKind;
 use crate::api::requests::{
     MessageDeleteRequest, PurgeRequest, SnapshotRequest, StreamConfigRequest, StreamInfoRequest,
 };
 use crate::api::responses::{
-    MessageGet, Page, PagedStreamInfo, Purged, Response, SUBJECTS_LIMIT, StoredMessageJson, Success,
+    MessageGet, Page, PagedStreamInfo, Purged, Response, StoredMessageJson, Success,
 };
 use crate::shard::assets::update::StreamUpdate;
 use crate::shard::backup::snapshot;
@@ -24,6 +24,10 @@ use crate::store::{self, Store};
 use crate::stream::{GetRequest, PurgedStore};
 use crate::types::{StreamSequence, StreamState};
 use data_encoding::BASE64;
+
+/// A job lists the subjects of a stream with more bytes. All of them may be in subjects, and JSON
+/// may need six for each.
+const MAX_LISTED_BYTES: u64 = 512 << 10;
 
 /// The handlers of one request about a running stream.
 pub(super) struct StreamApi<'a, 'cx> {
@@ -62,18 +66,20 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
             return Ok(Some(response(Page::default(), info)));
         }
 
+        let is_long = !requested.subjects_filter.is_empty() && info.state.bytes > MAX_LISTED_BYTES;
+        let cost = entry.cost_of_scan(if is_long { Cost::Grows } else { Cost::Trivial });
         let add_details = move |store: &mut dyn Store| -> StoreResult<ApiResponse> {
             if requested.deleted_details {
                 let consumers = info.state.consumers;
                 info.state = StreamState { consumers, ..store.state() };
             }
             let mut page = Page::default();
-            let filter = &requested.subjects_filter;
-            let all = if filter.is_empty() { Vec::new() } else { subjects_of(store, filter)? };
+            let filter = requested.subjects_filter.as_bytes();
+            let all = if filter.is_empty() { Vec::new() } else { store.subjects_totals(filter)? };
             // Without subjects there are no pages.
             if !all.is_empty() {
                 let part;
-                (page, part) = Page::of(&all, requested.offset, SUBJECTS_LIMIT);
+                (page, part) = Page::of(&all, requested.offset, subjects_per_page(&all));
                 // Only here is a page beyond the end shown with the requested offset.
                 page.offset = usize::try_from(requested.offset).unwrap_or(0);
                 info.state.subjects = page_of_subjects(part);
@@ -81,7 +87,6 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
             Ok(response(page, info))
         };
 
-        let cost = entry.cost_of_scan(Cost::Trivial);
         request.on_store(entry, cost, add_details, cx, |_, _, response, _| {
             response.map(Some).map_err(|error| ErrorKind::StreamGeneral.with(error))
         })

@@ -141,3 +141,20 @@ fn consumers_that_are_counted_by_several_jobs_all_get_their_count() {
         assert_eq!(bench.api(&format!("CONSUMER.INFO.s.c{n}"), "")["num_pending"], 30);
     }
 }
+
+/// One page of 15,000 long subjects once took a gigabyte.
+#[test]
+fn long_subjects_come_in_shorter_pages_that_all_have_the_same_limit() {
+    let mut server = test_server::TestServer::new();
+    server.restart_with(Settings::new("/js", 1 << 30, 1 << 30));
+    server.stream(json!({"name": "S", "subjects": ["s.*"], "storage": "memory"}));
+    server.store_directly("S", (0..100).map(|n| format!("s.a{n}")));
+    server.store_directly("S", (0..100).map(|n| format!("s.b{n}{}", "<".repeat(30_000))));
+
+    // 93 of the long ones fit into a page.
+    for (offset, count) in [(0, 48), (192, 8)] {
+        let info = server.api("STREAM.INFO.S", json!({"subjects_filter": ">", "offset": offset}));
+        assert_eq!((&info["total"], &info["limit"]), (&json!(200), &json!(48)));
+        assert_eq!(info["state"]["subjects"].as_object().map(serde_json::Map::len), Some(count));
+    }
+}
