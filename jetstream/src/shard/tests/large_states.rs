@@ -158,3 +158,15 @@ fn long_subjects_come_in_shorter_pages_that_all_have_the_same_limit() {
         assert_eq!(info["state"]["subjects"].as_object().map(serde_json::Map::len), Some(count));
     }
 }
+
+/// The subjects of one stream once took 20 MB.
+#[test]
+fn the_subjects_of_a_stream_have_a_total_of_tokens_in_which_shared_ones_count_once() {
+    let mut bench = Bench::new();
+    let long = "a.".repeat(1_000) + "a";
+    let apart: Vec<String> = (0..70).map(|n| format!("{n}.{long}")).collect();
+    let shared: Vec<String> = (0..70).map(|n| format!("{long}.{n}")).collect();
+    for (subjects, error) in [(apart, 10052), (shared, 0)] {
+        assert_eq!(code(&bench.create("S", &format!(r#","subjects":{}"#, json!(subjects)))), error);
+    }
+}

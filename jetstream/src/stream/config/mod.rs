@@ -34,6 +34,9 @@ pub const MAX_METADATA_LEN: usize = 128 * 1024;
 /// Most subjects of a stream. The Go server has no such limit, but takes minutes for more: it
 /// compares each with all others.
 pub const MAX_SUBJECTS: usize = 10_000;
+/// The most [`indexed_tokens`] of a stream's subjects. No limit of the account counts their memory,
+/// which is some 80 bytes each in every index.
+const MAX_SUBJECT_TOKENS: usize = 65_536;
 /// The maximum number of sources of a stream. Bounds the work of one turn.
 pub const MAX_SOURCES: usize = 1_000;
 /// The most subject transforms across all sources.
@@ -229,7 +232,27 @@ pub fn check_lengths(config: &StreamConfig, subjects: usize) -> Checked {
             "subject is too long, maximum allowed is {MAX_SUBJECT_BYTES}"
         )));
     }
+    // A stream that a Go server has given more subjects may keep them.
+    if subjects <= MAX_SUBJECTS && indexed_tokens(&config.subjects) > MAX_SUBJECT_TOKENS {
+        return Err(invalid(format_args!(
+            "too many tokens in subjects, maximum allowed is {MAX_SUBJECT_TOKENS}"
+        )));
+    }
     Ok(())
+}
+
+/// About how many nodes the subjects take in a trie: a beginning that they share counts once.
+fn indexed_tokens(subjects: &[String]) -> usize {
+    let mut sorted: Vec<&str> = subjects.iter().map(String::as_str).collect();
+    sorted.sort_unstable();
+
+    let (mut count, mut previous) = (0, "");
+    for subject in sorted {
+        let shared = subject.split('.').zip(previous.split('.')).take_while(|(a, b)| a == b);
+        count += subject.split('.').count() - shared.count();
+        previous = subject;
+    }
+    count
 }
 
 /// Limits that mean "none" are stored as -1.
