@@ -3,7 +3,7 @@
 use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
 use crate::harness::{Cluster, Layout, eventually};
 use serde_json::{Value, json};
-use support::mqtt_wire::{Device, Hello};
+use support::mqtt_wire::{Device, Hello, Message};
 
 fn start(size: usize, options: &str) -> Cluster {
     let extra = format!("mqtt {{ listen: \"127.0.0.1:-1\"\n {options} }}");
@@ -68,8 +68,10 @@ fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
     let mut device = connect(&cluster, 2, &Hello::new("device"));
     assert!(device.present);
     // An acknowledgement that was under way at the kill may have been lost.
-    let kept =
-        std::iter::repeat_with(|| device.receive()).find(|message| message.brief().1 != "live");
+    let kept = std::iter::from_fn(|| device.packet())
+        .filter(|(first, _)| first & 0xf0 == 0x30)
+        .map(|(first, body)| Message::of(first, &body, false))
+        .find(|message| message.payload != "live");
     assert_eq!(kept.expect("a message").brief(), ("one/b", "kept", 1));
     device.leave();
     // New sessions need only a quorum. Nobody answers a request for a consumer during the election.
@@ -77,6 +79,28 @@ fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
     let mut other = connect(&cluster, 1, &Hello::new("other"));
     assert_eq!(other.subscribe(&[("three", 1)]), [1]);
     assert!(!connect(&cluster, 1, &Hello::clean("device")).present);
+}
+
+/// Deliveries that were being committed or on a route when a connection ended waited for the ack
+/// wait, and filled the window meanwhile.
+#[test]
+fn a_device_that_reconnects_after_each_message_waits_for_none() {
+    let cluster = start(3, "ack_wait: 1h, max_ack_pending: 1");
+    let mut publisher = connect(&cluster, 1, &Hello::clean("publisher"));
+    for n in 0..3 {
+        let name = format!("device{n}");
+        let mut device = connect(&cluster, n, &Hello::new(&name));
+        assert_eq!(device.subscribe(&[(&name, 1)]), [1]);
+        let payloads = ["1", "2", "3", "4"];
+        payloads.iter().for_each(|payload| publisher.publish(&name, 1, false, payload));
+        for payload in payloads {
+            // The acknowledgement starts a delivery, which finds the connection closed.
+            let mut got = std::iter::repeat_with(|| device.receive().payload);
+            assert_eq!(got.find(|it| it.as_str() >= payload).as_deref(), Some(payload));
+            device.leave();
+            device = connect(&cluster, n, &Hello::new(&name));
+        }
+    }
 }
 
 #[test]
@@ -189,8 +213,7 @@ fn with_will(id: &str, delay: u32) -> Hello {
 
 #[test]
 fn a_delayed_will_is_cancelled_on_another_server_and_published_at_shutdown() {
-    // The server that stops may lead the watcher's consumer. A delivery that it has proposed but
-    // not sent comes only after the ack wait.
+    // The server that stops may lead the watcher's consumer, whose next leader may repeat a message.
     let mut cluster = start_for_wills("ack_wait: 3s");
     let mut watcher = connect(&cluster, 2, &Hello::clean("watcher"));
     watcher.subscribe(&[("state/+", 1)]);

@@ -215,6 +215,14 @@ impl Consumer {
         self.redeliver_step(StreamSequence::ZERO, self.progress.delivered().stream, now);
     }
 
+    /// Like [`Consumer::expire_all_pending`], but leaves all work to the consumer's own turns: one
+    /// subscription may wake any number of consumers.
+    pub(super) fn expire_all_pending_later(&mut self) {
+        self.passes.retain(|pass| !matches!(pass, Pass::Redeliver { .. }));
+        let through = self.progress.delivered().stream;
+        self.passes.push(Pass::Redeliver { from: StreamSequence::ZERO, through });
+    }
+
     /// A part of [`Pass::Redeliver`].
     pub(super) fn redeliver_step(
         &mut self,
@@ -230,7 +238,12 @@ impl Consumer {
             self.passes.push(Pass::Redeliver { from, through });
         }
         work_counter::count(part.len());
+        let keeps_order = self.config().is_mqtt();
         for stream in part {
+            if keeps_order {
+                // A NAK may have queued it before earlier messages.
+                self.redelivery.remove(stream);
+            }
             let is_with_client = !self.redelivery.contains(stream) && !self.is_parked(stream);
             if is_with_client && !self.gave_up_expired(stream, now) {
                 self.redelivery.push(stream);

@@ -16,7 +16,7 @@ pub(super) const MAX_CHECKED_PER_TURN: usize = 1_024;
 pub(super) enum Pass {
     /// Finding the messages whose ack wait has passed.
     Expire { from: StreamSequence },
-    /// Redelivering the messages that went to the former deliver subject.
+    /// Redelivering the messages that went to the former deliver subject or MQTT connection.
     Redeliver { from: StreamSequence, through: StreamSequence },
     /// Finding until when clients may be working on messages; `latest` is the result so far.
     FindActivity { from: StreamSequence, latest: Timestamp },

@@ -20,8 +20,26 @@ impl Consumer {
 
     /// Records whether the deliver subject has interest, in the deliver group if there is one.
     pub fn interest_changed(&mut self, active: bool, now: Timestamp) {
-        if !self.closed {
-            self.set_active(active, now);
+        if self.closed {
+            return;
+        }
+        if self.must_resend(active) {
+            self.expire_all_pending_later();
+        }
+        self.set_active(active, now);
+    }
+
+    /// Whether this interest makes all pending messages due. A resumed MQTT session gets them first
+    /// [MQTT-4.4.0-1], and only the consumer knows those that were still under way.
+    pub(crate) fn must_resend(&self, active: bool) -> bool {
+        if !self.config().is_mqtt() || self.progress.pending.is_empty() {
+            false
+        } else if self.config().deliver_group.is_empty() {
+            // Also for a new leader: what the former one has not sent may fill the client's window.
+            active && !self.is_active()
+        } else {
+            // While a group has members, they may be working on the messages.
+            !active
         }
     }
 

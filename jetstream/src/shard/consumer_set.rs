@@ -185,7 +185,7 @@ impl ConsumerSet {
             self.volatile.insert(id);
             // MQTT creates its consumers again before any client can acknowledge, but never those
             // of a session that has ended meanwhile.
-            let is_mqtt = !config.answers_pulls();
+            let is_mqtt = config.is_mqtt();
             if config.is_durable() && config.deliver_policy != DeliverPolicy::New && !is_mqtt {
                 self.volatile_durables.insert(id);
             }

@@ -44,6 +44,10 @@ pub struct Record {
     /// because the origin then closes it. A Go server would not, and drops this field.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub watched: bool,
+    /// The session can be resumed, and its origin answers a request for a takeover. A Go server
+    /// would not, and drops this field.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub yields: bool,
     /// Subscriptions: filter (as a subject) and QoS.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub subs: BTreeMap<String, u8>,

@@ -458,7 +458,8 @@ impl Inbox {
 
     /// Watches the interest in a literal subject of an account: plain subscriptions, or those of
     /// one queue group. The current state is the first change; changes arrive by
-    /// [`Inbox::take_changed`], the latest one alone when there are several.
+    /// [`Inbox::take_changed`], the latest one alone when there are several. For a deliver subject
+    /// of MQTT, a gap in the interest is always reported: the session has another connection now.
     ///
     /// # Errors
     /// When the subject has wildcards.
@@ -476,6 +477,7 @@ impl Inbox {
             queue: queue.map(Box::from),
             tag,
             has_interest: AtomicBool::new(false),
+            has_gap: AtomicBool::new(false),
             queued: AtomicBool::new(false),
         });
         match queue {
@@ -504,7 +506,12 @@ impl Inbox {
         for watch in changed {
             // Clear the flag before reading the state, so that a later change is queued again.
             watch.queued.store(false, Ordering::SeqCst);
-            into.push((watch.tag, watch.has_interest.load(Ordering::SeqCst)));
+            let has_gap = watch.has_gap.swap(false, Ordering::SeqCst);
+            let has_interest = watch.has_interest();
+            if has_gap && has_interest {
+                into.push((watch.tag, false));
+            }
+            into.push((watch.tag, has_interest));
         }
     }
 }
@@ -570,6 +577,8 @@ pub struct Watch {
     queue: Option<Box<[u8]>>,
     tag: u64,
     has_interest: AtomicBool,
+    /// A deliver subject of MQTT has been without interest since the last report.
+    has_gap: AtomicBool,
     /// It is in its inbox's list of changed watches.
     queued: AtomicBool,
 }
@@ -584,6 +593,9 @@ impl Watch {
 impl InterestListener for Watch {
     fn interest_changed(&self, has_interest: bool) {
         self.has_interest.store(has_interest, Ordering::SeqCst);
+        if !has_interest && self.subject.starts_with(b"$MQTT.") {
+            self.has_gap.store(true, Ordering::SeqCst);
+        }
         if self.queued.swap(true, Ordering::SeqCst) {
             return;
         }

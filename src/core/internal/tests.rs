@@ -270,6 +270,13 @@ fn the_latest_interest_in_a_watched_subject_is_told() {
     other.subscribe(b"deliver.here", None, 1).expect("subscribes");
     assert_eq!(changed(inbox), []);
     assert!(inbox.watch(account, b"deliver.*", None, 9).is_err());
+
+    let interest = other.subscribe(b"$MQTT.sub.x", None, 1).expect("subscribes");
+    let _watch = inbox.watch(account, b"$MQTT.sub.x", None, 7).expect("a literal subject");
+    assert_eq!(changed(inbox), [(7, true)]);
+    interest.end();
+    other.subscribe(b"$MQTT.sub.x", None, 1).expect("subscribes");
+    assert_eq!(changed(inbox), [(7, false), (7, true)], "a session was resumed");
 }
 
 #[test]

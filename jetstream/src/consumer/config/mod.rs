@@ -54,7 +54,12 @@ impl ConsumerConfig {
     /// Whether the consumer subscribes to pull requests; a push consumer does to refuse them.
     /// Nobody pulls from the consumers of MQTT sessions, and there may be one for every device.
     pub fn answers_pulls(&self) -> bool {
-        !self.deliver_subject.starts_with("$MQTT.")
+        !self.is_mqtt()
+    }
+
+    /// Whether the consumer delivers to MQTT sessions.
+    pub(crate) fn is_mqtt(&self) -> bool {
+        self.deliver_subject.starts_with("$MQTT.")
     }
 
     /// The filters, in either of the two forms.

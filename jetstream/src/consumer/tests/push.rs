@@ -56,6 +56,52 @@ fn failed_delivery_stops_until_somebody_listens_again() {
     assert_eq!(numbers, [(1, 2, 1, 1), (2, 3, 1, 0)]);
 }
 
+/// A push consumer with three of four messages pending, which is its limit.
+fn with_full_window(subject: &str, group: &str) -> Fixture {
+    let mut fixture = Fixture::new(push(|config| {
+        config.deliver_subject = subject.to_owned();
+        config.deliver_group = group.into();
+        config.max_ack_pending = 3;
+    }));
+    fixture.publish_many(4);
+    fixture
+}
+
+/// A connection can NAK only what has reached it. The rest filled the window until the ack wait.
+#[test]
+fn a_resumed_mqtt_session_first_gets_all_that_is_pending_in_order() {
+    for (subject, group, expected) in [
+        ("$MQTT.sub.x", "", &[1_u64, 2, 3][..]),
+        ("$MQTT.deliver.pubrel.x", "", &[1, 2, 3]),
+        ("$MQTT.sub.x", "group", &[1, 2, 3]),
+        ("deliver", "", &[2]),
+    ] {
+        let mut fixture = with_full_window(subject, group);
+        let got = fixture.take_got();
+        let now = fixture.now;
+        fixture.consumer.interest_changed(false, now);
+        fixture.respond(&got[1], "-NAK");
+        for _ in 0..2 {
+            fixture.consumer.interest_changed(true, now);
+            fixture.deliver();
+        }
+        assert_eq!(fixture.take_sequences(), expected, "{subject} {group}");
+    }
+}
+
+#[test]
+fn a_new_leader_resends_to_an_mqtt_session_but_not_to_a_group() {
+    for (group, expected) in [("", 3), ("group", 0)] {
+        let mut fixture = with_full_window("$MQTT.sub.x", group).restarted();
+        let now = fixture.now;
+        // A shard starts its consumers without interest.
+        fixture.consumer.set_active(false, now);
+        fixture.consumer.interest_changed(true, now);
+        fixture.deliver();
+        assert_eq!(fixture.take_got().len(), expected, "{group}");
+    }
+}
+
 #[test]
 fn heartbeats_tell_the_last_delivery() {
     let mut fixture = Fixture::new(push(|config| config.idle_heartbeat = SECOND));

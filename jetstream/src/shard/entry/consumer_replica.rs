@@ -115,6 +115,17 @@ impl ConsumerEntry {
         !self.consumer.is_asleep() && self.handover != Handover::Draining
     }
 
+    /// Tells the consumer whether its deliver subject has interest.
+    pub(super) fn interest_changed(&mut self, active: bool, now: Timestamp) {
+        if self.consumer.must_resend(active)
+            && let Some(unsent) = &mut self.unsent
+        {
+            // They would overtake earlier messages, and are resent with them.
+            unsent.effects.retain(|(_, effect)| !matches!(effect, ConsumerEffect::Deliver(_)));
+        }
+        self.consumer.interest_changed(active, now);
+    }
+
     /// Whether all that the consumer has proposed is committed, and all that waited for it is sent.
     pub fn is_drained(&self) -> bool {
         self.unsent.as_deref().is_none_or(|it| it.proposed <= it.committed && it.effects.is_empty())

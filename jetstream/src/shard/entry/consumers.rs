@@ -390,7 +390,7 @@ impl StreamEntry {
         active: bool,
         cx: &mut ShardContext<'_>,
     ) {
-        self.with_consumer(id, cx, |it, turn| it.consumer.interest_changed(active, turn.now));
+        self.with_consumer(id, cx, |it, turn| it.interest_changed(active, turn.now));
     }
 
     /// Deletes a consumer whose stream still exists.

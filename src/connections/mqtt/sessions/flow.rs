@@ -70,7 +70,7 @@ pub(super) struct Flow {
     /// The sequence of the record that was loaded or stored last.
     sequence: u64,
     present: bool,
-    /// The server of the previous connection was asked to settle its will.
+    /// The server of the previous connection was asked to close it.
     has_requested_takeover: bool,
     conflicts: u8,
     needed: Vec<Needed>,
@@ -96,6 +96,12 @@ pub(super) fn shared_consumers(record: &Record, settings: ConsumerSettings) -> V
 /// Whether a CONNECT continues the session of this record.
 fn resumes(connect: &Connect, record: &Record, now: u64) -> bool {
     !connect.start_clean && !record.clean && !record.mqtt5.is_expired(now)
+}
+
+/// Whether the previous connection must have ended before this CONNECT is accepted.
+fn needs_takeover(connect: &Connect, record: &Record, now: u64) -> bool {
+    let has_deliveries = record.yields && !record.cons.is_empty();
+    record.mqtt5.has_will || (has_deliveries && resumes(connect, record, now))
 }
 
 /// Whether a record was refused because another one was stored since it was loaded.
@@ -135,7 +141,7 @@ impl Flow {
         self.is_ready = true;
     }
 
-    /// The server of the previous connection has settled its will, or is not waited for any longer.
+    /// The server of the previous connection has closed it, or is not waited for any longer.
     pub(super) fn took_over(&mut self) {
         if self.stage == JobPhase::TakingOver {
             self.load_again();
@@ -392,7 +398,8 @@ impl Flow {
                 }
 
                 if self.has_moved(context)
-                    && let Some(record) = self.record.as_ref().filter(|it| it.mqtt5.has_will)
+                    && let Some(record) = &self.record
+                    && needs_takeover(connect, record, context.now)
                     && !self.has_requested_takeover
                 {
                     self.has_requested_takeover = true;
@@ -459,6 +466,7 @@ impl Flow {
         record.origin.clone_from(&context.settings.server);
         record.id = connect.client_id.to_string();
         record.clean = connect.ends;
+        record.yields = !connect.ends;
         record.watched = context.settings.hosting == Hosting::Cluster
             && (connect.ends || connect.expiry.is_some());
         record.mqtt5.expiry = connect.expiry;

@@ -1,10 +1,13 @@
-//! What two servers tell each other when an MQTT 5 client with a will moves from one to the other.
+//! What two servers tell each other when a client moves from one to the other.
 //!
-//! The old server has the will. It must cancel it, or publish it before the new connection
+//! The old server has an MQTT 5 will. It must cancel it, or publish it before the new connection
 //! publishes anything: a retained "offline" must not replace the new "online". So the new server
 //! sends a [`Takeover::Request`] and delays its CONNACK until [`Takeover::Done`]. If that does not
 //! come in time, it stores the session's record anyway, and the old server drops the will when it
 //! sees that.
+//!
+//! A session with consumers waits in the same way. They resend what is unacknowledged when their
+//! interest returns, so the subscriptions of the two connections must not overlap.
 
 use super::IdHash;
 use serde::{Deserialize, Serialize};
@@ -20,7 +23,7 @@ pub enum Takeover {
         /// The session goes on, which cancels a delayed will.
         resumes: bool,
     },
-    /// No will follows any more.
+    /// The connection has ended, and no will follows any more.
     Done,
 }
 

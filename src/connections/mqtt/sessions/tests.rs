@@ -481,6 +481,22 @@ fn a_client_on_another_server_takes_the_session() {
 }
 
 #[test]
+fn a_session_with_consumers_is_resumed_after_its_former_server_has_yielded() {
+    for (qos, clean, waits) in [(1, false, true), (0, false, false), (1, true, false)] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        world.subscribe(1, "sub", &[("a", qos)]);
+        world.replace_server(Settings { server: "SERVER01".to_owned(), ..settings() });
+        world.told();
+        world.connect(2, "sub", clean);
+        assert_eq!((world.takeovers.len(), world.told.is_empty()), (usize::from(waits), waits));
+        world.sessions.takeover(IdHash::of("sub"), Takeover::Done, world.now);
+        world.run();
+        assert_eq!(world.present().0, !clean);
+    }
+}
+
+#[test]
 fn two_ids_with_one_hash_do_not_share_a_session() {
     let mut world = World::new();
     world.connect(1, "dev-4c2270688888", false);
