@@ -7,12 +7,13 @@ use libfuzzer_sys::arbitrary::{Arbitrary, Result, Unstructured};
 use libfuzzer_sys::fuzz_target;
 use nats_server::connections::mqtt::deliveries::{Deliveries, DeliveryId, Offer, QueuedPublish};
 use nats_server::connections::mqtt::names::IdHash;
+use nats_server::connections::mqtt::pending_retained::Progress;
 use nats_server::connections::mqtt::record::{ConsumerSettings, StoredOptions};
 use nats_server::connections::mqtt::sessions::{
     Command, Connect, Effect, Hosting, Leave, Outcome, RequestedFilter, Sessions, Settings,
     Subscribe, Takeover, Work,
 };
-use parser::mqtt::PacketId;
+use parser::mqtt::{PacketId, QoS};
 use std::collections::{HashSet, VecDeque};
 
 /// Steps of one run.
@@ -71,6 +72,7 @@ fn leave(u: &mut Unstructured<'_>) -> Result<Work> {
         has_staged: u.arbitrary()?,
         has_disconnected: u.arbitrary()?,
         will: None,
+        retained: bool::arbitrary(u)?.then(Progress::default),
     }))
 }
 
@@ -160,6 +162,7 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
                         connections.swap_remove(at);
                         leave(u)?
                     }
+                    State::Idle if u.ratio(1, 5)? => Work::AckedRetained(vec![step]),
                     State::Idle => {
                         connections[at].1 = State::Waits;
                         wish(u)?
@@ -203,8 +206,13 @@ fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
         }
         let source =
             DeliveryId { consumer: u.int_in_range(0..=2)?, sequence: u.int_in_range(1..=9)? };
-        let waiting =
-            QueuedPublish { packet: vec![0; 8], id_at: 2, expires_at: None, expiry_at: None };
+        let waiting = QueuedPublish {
+            packet: vec![0; 8],
+            id_at: 2,
+            expires_at: None,
+            expiry_at: None,
+            retained: None,
+        };
         match u.int_in_range(0..=7)? {
             0..=2 => match deliveries.offer(source, 1, b"$JS.ACK.x") {
                 Offer::Send(id) => {
@@ -214,7 +222,11 @@ fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
                 Offer::Wait => deliveries.wait(source, b"$JS.ACK.x", waiting),
                 Offer::Known => {}
             },
-            3 => assert!(deliveries.wait_retained(waiting)),
+            3 => {
+                let message = (source.consumer, source.sequence);
+                let retained = bool::arbitrary(u)?.then_some((message, QoS::ExactlyOnce));
+                assert!(deliveries.wait_retained(QueuedPublish { retained, ..waiting }));
+            }
             4 | 5 if !open.is_empty() => {
                 let id = open.swap_remove(step % open.len());
                 open.retain(|other| *other != id);

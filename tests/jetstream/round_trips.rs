@@ -356,7 +356,11 @@ proptest! {
     ) {
         let json = json!({
             "origin": id, "id": id, "clean": flag, "subs": { &filter: qos },
-            "cons": { &filter: consumer }, "pubrel": consumer,
+            "cons": { &filter: consumer }, "pubrel": consumer, "yields": flag,
+            "retained": {
+                "snapshots": { &filter: { "id": qos, "last": u64::MAX } },
+                "progress": { "acked": [[qos, 1]], "held": [[[qos, 2], 3]] },
+            },
             "mqtt5": {
                 "expiry": number, "expires_at": expires_at,
                 "shared": { format!("g {filter}"): qos },

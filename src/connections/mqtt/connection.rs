@@ -168,6 +168,8 @@ pub struct Connection {
     /// Live messages of finished SUBSCRIBEs are held back behind retained ones that wait for the
     /// window.
     pub(super) holds_live: bool,
+    /// A snapshot of retained messages is loaded, and its end is not reported yet.
+    pub(super) has_snapshots: bool,
     /// The request that JetStream must have confirmed at the next timer check; `None` if the timer
     /// is not armed.
     awaited: Option<u32>,
@@ -204,6 +206,7 @@ impl Connection {
             has_releases: false,
             has_no_local: false,
             holds_live: false,
+            has_snapshots: false,
             awaited: None,
             draining: None,
             has_disconnected: false,
@@ -564,12 +567,12 @@ impl Connection {
 
     fn outcome(&mut self, io: &mut Io<'_>, outcome: Outcome) {
         match outcome {
-            Outcome::Connected { present, restored } => {
+            Outcome::Connected { present, restored, retained } => {
                 self.connected(io, present);
                 // Send CONNACK first: other threads write to the client as soon as it has
                 // subscriptions.
                 io.hand_over_now();
-                self.restore(restored);
+                self.restore(io, restored, retained);
                 io.resume();
             }
             Outcome::Collision(text) => {
@@ -597,7 +600,9 @@ impl Connection {
                 self.client.close(io, ClosedState::DuplicateClientId);
             }
             Outcome::Subscribed { granted, more } => self.subscribed(io, granted, more),
-            Outcome::Retained { messages, done } => self.retained(io, messages, done),
+            Outcome::Retained { messages, done, has_failed } => {
+                self.retained(io, messages, done, has_failed)
+            }
             Outcome::Unsubscribed(_) => self.unsubscribed(io),
         }
     }
@@ -786,6 +791,7 @@ impl Connection {
         // Held requests were never acknowledged, and the will must not queue behind them.
         self.held = None;
 
+        self.report_snapshots();
         let mut leave = Leave::default();
         if let Some(session) = &self.session {
             self.service.publishers.remove(shared.cid);
@@ -796,6 +802,9 @@ impl Connection {
             leave.has_consumers = self.has_consumers;
             leave.has_disconnected = self.has_disconnected;
             leave.has_staged = self.staged.is_used;
+            if session.has_deliveries() && !leave.ends {
+                leave.retained = session.deliveries().retained.progress();
+            }
             // As in the Go server, a 3.1.1 client's will is not sent when a new connection replaces
             // it.
             if !(replaced && session.version == Version::V311) {

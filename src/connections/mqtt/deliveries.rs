@@ -13,8 +13,9 @@
 //! window is full are sent in order as it acknowledges.
 
 use super::message::seconds_left;
+use super::pending_retained::{MessageId, Tracker};
 use super::pubrel_queue::PubrelQueue;
-use parser::mqtt::PacketId;
+use parser::mqtt::{PacketId, QoS};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -76,6 +77,8 @@ pub struct QueuedPublish {
     pub expires_at: Option<u64>,
     /// The offset of the expiry interval in `packet`, if it has one.
     pub expiry_at: Option<usize>,
+    /// For a retained message of a session that can be resumed: which one it is, and its QoS.
+    pub retained: Option<(MessageId, QoS)>,
 }
 
 impl QueuedPublish {
@@ -148,6 +151,7 @@ pub struct Deliveries {
     abandoned: usize,
     releasing: BTreeMap<PacketId, Releasing>,
     pub(super) pubrels: PubrelQueue,
+    pub(super) retained: Tracker,
     /// Retained messages have no source.
     waiting: VecDeque<(Option<DeliveryId>, QueuedPublish)>,
     /// The ack subject of each source in `waiting`.
@@ -258,12 +262,42 @@ impl Deliveries {
 
     /// Queues a retained message for [`Deliveries::take_waiting`]. Returns `false` if the queue is
     /// full.
-    pub fn wait_retained(&mut self, waiting: QueuedPublish) -> bool {
-        let has_room = self.has_room_for(&waiting);
-        if has_room {
-            self.push(None, waiting);
+    pub fn wait_retained(&mut self, mut waiting: QueuedPublish) -> bool {
+        if !self.has_room_for(&waiting) {
+            return false;
         }
-        has_room
+        if let Some((message, _)) = waiting.retained {
+            self.retained.queued(message);
+            if self.retained.held_id(message).is_some() {
+                // Its delivery has begun [MQTT-4.3.3-7].
+                waiting.expires_at = None;
+            }
+        }
+        self.push(None, waiting);
+        true
+    }
+
+    /// Records that all retained messages of a snapshot are queued. Returns the ids to send a
+    /// PUBREL for: their messages are gone, and the client would discard the next with such an id.
+    pub(super) fn snapshot_loaded(&mut self, snapshot: u64) -> Vec<PacketId> {
+        let mut released = Vec::new();
+        for (message, id) in self.retained.loaded(snapshot) {
+            if self.is_free(id) {
+                self.release(id, b"");
+                self.retained.sent(message, id, true);
+                released.push(id);
+            } else {
+                self.retained.settle(message);
+            }
+        }
+        released
+    }
+
+    /// The preferred packet id of a queued retained message.
+    fn retained_id(&self, waiting: &QueuedPublish) -> u16 {
+        let Some((message, _)) = waiting.retained else { return self.last_own.wrapping_add(1) };
+        let derived = DeliveryId { consumer: message.0, sequence: message.1 }.first_id();
+        self.retained.held_id(message).map_or(derived, PacketId::get)
     }
 
     /// Whether a retained message is queued.
@@ -282,19 +316,24 @@ impl Deliveries {
     pub fn take_waiting(&mut self, out: &mut Vec<u8>, now: u64) -> bool {
         let before = out.len();
         while !self.is_full()
-            && let Some((source, _)) = self.waiting.front()
+            && let Some((source, next)) = self.waiting.front()
             && let Some(id) =
-                self.free_id(source.map_or(self.last_own.wrapping_add(1), DeliveryId::first_id))
+                self.free_id(source.map_or_else(|| self.retained_id(next), DeliveryId::first_id))
             && let Some((source, waiting)) = self.waiting.pop_front()
         {
             self.waiting_bytes.set(self.waiting_bytes.own - waiting.bytes());
             let ack = source.and_then(|source| self.waiting_acks.remove(&source));
             if waiting.expires_at.is_some_and(|at| at <= now) {
                 self.expired.extend(ack);
+                if let Some((message, _)) = waiting.retained {
+                    self.retained.settle(message);
+                }
                 continue;
             }
 
-            if source.is_none() {
+            if let Some((message, qos)) = waiting.retained {
+                self.retained.sent(message, id, qos == QoS::ExactlyOnce);
+            } else if source.is_none() {
                 self.last_own = id.get();
             }
             waiting.put(id, now, out);
@@ -312,6 +351,7 @@ impl Deliveries {
     /// which may be empty, or `None` for an id that is not in use.
     pub fn acked(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let sent = self.sent.remove(&id)?;
+        self.retained.answered(id);
         self.abandoned -= usize::from(sent.abandoned);
         self.check_invariants();
         Some(sent.ack)
@@ -320,6 +360,7 @@ impl Deliveries {
     /// Handles a PUBREC. Returns the JetStream ack subject, or `None` for an id that is not in use.
     pub fn received(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let sent = self.sent.remove(&id);
+        self.retained.answered(id);
         self.abandoned -= usize::from(sent.as_ref().is_some_and(|sent| sent.abandoned));
         let (source, ack) = sent.map_or((None, None), |sent| (sent.source, Some(sent.ack)));
         let releasing = self.releasing.entry(id).or_default();
@@ -344,6 +385,10 @@ impl Deliveries {
 
     /// Records the ack subject of a PUBREL that JetStream has delivered for sending.
     pub fn release(&mut self, id: PacketId, ack: &[u8]) {
+        if self.retained.has_sent(id) {
+            // A server that got the PUBREC was killed before it stored its progress.
+            self.acked(id);
+        }
         self.releasing.entry(id).or_default().ack = ack.into();
         self.check_invariants();
     }
@@ -351,7 +396,9 @@ impl Deliveries {
     /// Handles a PUBCOMP. Returns the JetStream ack subject, or `None` for an id that is not being
     /// released.
     pub fn completed(&mut self, id: PacketId) -> Option<Box<[u8]>> {
-        Some(self.releasing.remove(&id)?.ack)
+        let releasing = self.releasing.remove(&id)?;
+        self.retained.answered(id);
+        Some(releasing.ack)
     }
 
     /// Abandons a consumer's messages after its subscription has ended: they are neither resent nor
@@ -426,7 +473,7 @@ mod tests {
     }
 
     fn waiting(packet: Vec<u8>) -> QueuedPublish {
-        QueuedPublish { packet, id_at: 1, expires_at: None, expiry_at: None }
+        QueuedPublish { packet, id_at: 1, expires_at: None, expiry_at: None, retained: None }
     }
 
     fn sent(offer: Offer) -> PacketId {
@@ -578,6 +625,42 @@ mod tests {
         assert_eq!(out, [9, 0, 1, 9, 0, 2]);
         assert!(deliveries.has_waiting_retained());
         assert_eq!(deliveries.acked(id(1)).as_deref(), Some(&b""[..]));
+    }
+
+    /// Queues the messages of the snapshot `FOO` that the client lacks, with their sequences as
+    /// first bytes. Returns the packets that fit the window, and the ids to release.
+    fn load(deliveries: &mut Deliveries, sequences: &[u8]) -> (Vec<u8>, Vec<PacketId>) {
+        for sequence in sequences {
+            let message = (FOO, u64::from(*sequence));
+            if !deliveries.retained.knows(message) {
+                let retained = Some((message, QoS::ExactlyOnce));
+                let packet = QueuedPublish { retained, ..waiting(vec![*sequence; 3]) };
+                assert!(deliveries.wait_retained(packet));
+            }
+        }
+        let released = deliveries.snapshot_loaded(FOO);
+        let mut out = Vec::new();
+        deliveries.take_waiting(&mut out, 0);
+        (out, released)
+    }
+
+    #[test]
+    fn the_next_connection_resends_or_releases_what_was_retained() {
+        let mut first = Deliveries::new(4, false);
+        assert_eq!(sent(first.offer(at(FOO + 1, 1), 1, b"ack")), id(103));
+        assert_eq!(load(&mut first, &[1, 2, 3, 9]).0, [1, 0, 102, 2, 0, 104, 3, 0, 105]);
+        first.received(id(102));
+
+        // The third message has been replaced meanwhile.
+        let mut second = Deliveries::new(4, false);
+        second.retained = Tracker::resume(first.retained.progress().unwrap());
+        assert_eq!(load(&mut second, &[1, 2, 9]), (vec![2, 0, 104, 9, 0, 110], vec![id(105)]));
+        second.received(id(104));
+        second.release(id(110), b"stored");
+        assert!(second.retained.take_finished().is_empty());
+        second.completed(id(105));
+        assert_eq!(second.retained.take_finished(), [FOO]);
+        assert_eq!(second.retained.progress(), None);
     }
 
     #[test]

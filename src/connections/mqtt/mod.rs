@@ -5,6 +5,7 @@
 //! * [`service`]: the thread that drives the [`sessions`] engine, which tracks the owner of each
 //!   session and issues its JetStream requests;
 //! * [`session`] and the [`deliveries`] engine: packets that a client has not acknowledged yet;
+//! * [`pending_retained`]: retained messages that a resumed session must get again;
 //! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the Go server;
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
 //! * [`sparkplug`]: births and deaths of Sparkplug B.
@@ -15,6 +16,7 @@ pub mod deliveries;
 mod held_requests;
 pub(crate) mod message;
 pub mod names;
+pub mod pending_retained;
 mod publish;
 mod pubrel_queue;
 pub(crate) mod receiver;

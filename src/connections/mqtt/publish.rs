@@ -301,7 +301,7 @@ impl Connection {
         reply
     }
 
-    fn acknowledge(&self, io: &mut Io<'_>, packet: u8, id: PacketId, reason: u8) {
+    pub(super) fn acknowledge(&self, io: &mut Io<'_>, packet: u8, id: PacketId, reason: u8) {
         if self.trace {
             trace::sent(self.shared(), ack_name(packet), id.get());
         }
@@ -852,6 +852,7 @@ impl Connection {
             io.hand_over_now();
         }
         self.release_live(io);
+        self.report_snapshots();
     }
 
     /// Handles a PUBACK or a PUBCOMP, which frees the packet id and makes room in the window.

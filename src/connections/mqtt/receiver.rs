@@ -7,6 +7,7 @@ use super::connection::Event;
 use super::deliveries::{DeliveryId, Offer, QueuedPublish};
 use super::message::{self, Published};
 use super::names::{MESSAGES, MESSAGES_PREFIX};
+use super::pending_retained::Snapshot;
 use super::retained::Retained;
 use super::retained_writes::RetainedWrites;
 use super::session::{Publishers, Session};
@@ -210,7 +211,7 @@ impl Outgoing<'_> {
             packet.get(id_at + 2..).filter(|it| self.expiry.is_some() && !it.is_empty());
         let expiry_at = properties.map(|properties| id_at + 2 + length_bytes(properties) + 1);
         packet.extend_from_slice(payload);
-        Some(QueuedPublish { packet, id_at, expires_at, expiry_at })
+        Some(QueuedPublish { packet, id_at, expires_at, expiry_at, retained: None })
     }
 
     fn put_properties(&self, out: &mut Vec<u8>) {
@@ -457,12 +458,14 @@ fn live(
 }
 
 /// Appends a retained message for a new subscription, or queues it for the window if its QoS is 1
-/// or 2.
+/// or 2. If `is_resumed`, the snapshot is that of an earlier connection's SUBSCRIBE.
 pub(super) fn put_retained(
     session: &Session,
     filter: &Filter,
     subject: &str,
     retained: &Retained,
+    snapshot: Option<Snapshot>,
+    is_resumed: bool,
     out: &mut Vec<u8>,
 ) {
     let subject = subject.as_bytes();
@@ -471,11 +474,20 @@ pub(super) fn put_retained(
         return;
     }
 
+    let qos = retained.qos.min(filter.qos());
+    let tracked = snapshot.map(|snapshot| (snapshot.id, retained.sequence));
+    let is_later = snapshot.is_some_and(|snapshot| retained.sequence > snapshot.last);
+    if (is_resumed && (is_later || qos == QoS::AtMostOnce))
+        || tracked.is_some_and(|message| session.deliveries().retained.knows(message))
+    {
+        return;
+    }
+
     let packet = Outgoing {
         subject,
-        qos: retained.qos.min(filter.qos()),
+        qos,
         retain: true,
-        dup: false,
+        dup: is_resumed,
         // A placeholder until the id is assigned.
         id: Some(PacketId::MIN),
         header,
@@ -486,6 +498,8 @@ pub(super) fn put_retained(
 
     if packet.qos > QoS::AtMostOnce {
         let waiting = packet.to_waiting(session, payload, *expires_at);
+        let retained = tracked.map(|message| (message, qos));
+        let waiting = waiting.map(|waiting| QueuedPublish { retained, ..waiting });
         if waiting.is_none_or(|waiting| session.deliveries().wait_retained(waiting)) {
             return;
         }
@@ -493,7 +507,7 @@ pub(super) fn put_retained(
 
     // If the queue is full, QoS 0 is better than nothing: no consumer would deliver the message
     // again.
-    let packet = Outgoing { qos: QoS::AtMostOnce, id: None, ..packet };
+    let packet = Outgoing { qos: QoS::AtMostOnce, dup: false, id: None, ..packet };
     if packet.put(session, out, payload.len()).is_some() {
         out.extend_from_slice(payload);
     }

@@ -4,6 +4,7 @@
 //! such a server drops; it does not serve MQTT 5 clients.
 
 use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, level_above};
+use super::pending_retained::PendingRetained;
 use crate::base::format::is_default;
 use jetstream::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use parser::compat::json_write;
@@ -57,6 +58,9 @@ pub struct Record {
     /// The consumer for PUBREL packets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pubrel: Option<ConsumerConfig>,
+    /// The retained messages that are not acknowledged. A Go server drops this field.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub retained: PendingRetained,
     /// What MQTT 5 adds.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub mqtt5: Mqtt5,

@@ -82,6 +82,8 @@ pub struct Retained {
     pub payload: Vec<u8>,
     /// When the message expires, in milliseconds since the epoch.
     pub expires_at: Option<u64>,
+    /// The stream sequence.
+    pub sequence: u64,
 }
 
 /// The JSON format of older servers.
@@ -124,13 +126,14 @@ impl Retained {
                 header: Vec::new(),
                 payload: payload.map_err(|error| error.to_string())?,
                 expires_at: None,
+                sequence: 0,
             });
         }
 
         let digits = flags.strip_prefix('-').filter(|rest| !rest.is_empty()).unwrap_or(&flags);
         let number = u8::from_str_radix(digits, 16).map_err(|_| invalid())?;
         let qos = qos(number).ok_or_else(invalid)?;
-        Ok(Retained { qos, origin, source, header, payload, expires_at: None })
+        Ok(Retained { qos, origin, source, header, payload, expires_at: None, sequence: 0 })
     }
 }
 

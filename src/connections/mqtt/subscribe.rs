@@ -3,10 +3,12 @@
 //! A filter has one subscription for live messages, and consumers for QoS 1 and 2 messages. The
 //! live subscription starts at once, but its messages are held back until the retained ones are
 //! sent, so that an old state never follows a new one. The consumers' deliver subjects are
-//! subscribed last; until then they keep their messages.
+//! subscribed last; until then they keep their messages. A resumed session goes through the same
+//! steps for the filters whose retained messages it has not acknowledged.
 
 use super::connection::{Connection, TIMER_RETAINED, TIMER_WRITES, type_of};
 use super::names::{begins_with_wildcard, level_above};
+use super::pending_retained::{PendingRetained, Progress, Snapshot, Tracker};
 use super::receiver::{Filter, Receiver, put_retained};
 use super::record::StoredOptions;
 use super::record::subscription_key;
@@ -28,7 +30,7 @@ use parser::mqtt::{
     PacketError, PacketId, QoS, Reason, RetainHandling, Subscribe, Unsubscribe, Version,
     packet_type,
 };
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -56,6 +58,7 @@ struct PendingRequest {
     /// The subscription was made for this packet.
     is_new: bool,
     consumers: Vec<Consumer>,
+    snapshot: Option<Snapshot>,
 }
 
 /// A SUBSCRIBE or UNSUBSCRIBE in progress.
@@ -65,6 +68,8 @@ pub(super) struct Subscribing {
     requested: Vec<PendingRequest>,
     /// SUBACK was sent; retained messages are still coming.
     has_reply: bool,
+    /// There is no packet: the session has subscribed on an earlier connection.
+    is_resumed: bool,
     /// Another SUBSCRIBE or UNSUBSCRIBE waits for this one to finish.
     is_awaited: bool,
     /// Batches of retained messages that are not yet confirmed to the session engine.
@@ -245,6 +250,7 @@ impl Connection {
                 group,
                 is_new,
                 consumers: Vec::new(),
+                snapshot: None,
             });
             codes.push(qos as u8);
         }
@@ -263,6 +269,7 @@ impl Connection {
             codes,
             requested,
             has_reply: false,
+            is_resumed: false,
             is_awaited: false,
             batches: 0,
             unsent: Some((request, last_write)),
@@ -327,7 +334,7 @@ impl Connection {
 
     /// Sends SUBACK once the session engine has created the consumers.
     pub(super) fn subscribed(&mut self, io: &mut Io<'_>, granted: Vec<Granted>, more: bool) {
-        let Some(mut subscribing) = self.subscribing.take() else { return };
+        let Some(mut subscribing) = self.subscribing.take_if(|it| !it.is_resumed) else { return };
         for (requested, granted) in subscribing.requested.iter_mut().zip(granted) {
             if let Some(text) = granted.refused {
                 let subject = quote(&requested.subject);
@@ -346,7 +353,9 @@ impl Connection {
                 }
                 continue;
             }
+            self.subscribe_releases(&requested.filter, &granted.consumers);
             requested.consumers = granted.consumers;
+            requested.snapshot = granted.snapshot;
         }
 
         self.subscribing = Some(subscribing);
@@ -377,6 +386,7 @@ impl Connection {
         io: &mut Io<'_>,
         messages: Vec<(usize, String, Retained)>,
         done: bool,
+        has_failed: bool,
     ) {
         let (Some(session), Some(subscribing)) = (self.session.clone(), &mut self.subscribing)
         else {
@@ -401,15 +411,48 @@ impl Connection {
                 );
                 continue;
             }
-            put_retained(&session, &requested.filter, subject, retained, io.reply());
+            let PendingRequest { filter, snapshot, .. } = requested;
+            let is_resumed = subscribing.is_resumed;
+            put_retained(&session, filter, subject, retained, *snapshot, is_resumed, io.reply());
         }
 
+        // After a failure the snapshots stay in the record, for the next connection.
+        if done && !has_failed {
+            let snapshots = subscribing.requested.iter().filter_map(|it| it.snapshot);
+            let ids = snapshots.map(|snapshot| snapshot.id).collect();
+            self.snapshots_loaded(io, ids);
+        }
         self.catch_up(io);
         if done {
             self.finish_subscribing(io);
         } else {
             io.hand_over_now();
             self.more_retained(io);
+        }
+    }
+
+    /// Records that no more retained messages of these snapshots follow.
+    fn snapshots_loaded(&mut self, io: &mut Io<'_>, snapshots: BTreeSet<u64>) {
+        let Some(session) = self.session.clone() else { return };
+        self.has_snapshots |= !snapshots.is_empty();
+        for snapshot in snapshots {
+            let released = session.deliveries().snapshot_loaded(snapshot);
+            for id in released {
+                self.acknowledge(io, packet_type::PUBREL, id, 0);
+            }
+        }
+        self.report_snapshots();
+    }
+
+    /// Has the snapshots whose messages are all acknowledged removed from the session's record.
+    pub(super) fn report_snapshots(&mut self) {
+        let Some(session) = self.session.as_ref().filter(|_| self.has_snapshots) else { return };
+        let mut deliveries = session.deliveries();
+        let finished = deliveries.retained.take_finished();
+        self.has_snapshots = deliveries.retained.awaits_acks();
+        drop(deliveries);
+        if !finished.is_empty() {
+            self.command(Work::AckedRetained(finished));
         }
     }
 
@@ -482,6 +525,18 @@ impl Connection {
         }
     }
 
+    /// Subscribes to the stored PUBREL packets if a filter has QoS 2. Its retained messages need
+    /// them too.
+    fn subscribe_releases(&mut self, filter: &Filter, consumers: &[Consumer]) {
+        if self.has_releases || consumers.is_empty() || filter.qos() != QoS::ExactlyOnce {
+            return;
+        }
+        let Some(session) = self.session.clone() else { return };
+        let subject = session.hash.release_delivery();
+        let to = Destination::Mqtt(Box::new(Receiver::Releases(session, self.domain().into())));
+        self.has_releases = self.add_own(&subject, None, to);
+    }
+
     /// Subscribes to what the consumers of a filter deliver.
     fn subscribe_consumers(
         &mut self,
@@ -490,18 +545,6 @@ impl Connection {
         group: Option<&str>,
     ) {
         let Some(session) = self.session.clone() else { return };
-        if consumers.is_empty() {
-            return;
-        }
-
-        if filter.qos() == QoS::ExactlyOnce && !self.has_releases {
-            let subject = session.hash.release_delivery();
-            let to = Destination::Mqtt(Box::new(Receiver::Releases(
-                session.clone(),
-                self.domain().into(),
-            )));
-            self.has_releases = self.add_own(&subject, None, to);
-        }
         for Consumer { name, delivery } in consumers {
             if self.shared().subscription(delivery.as_bytes()).is_none() {
                 let receiver = Receiver::Consumer(session.clone(), filter.clone(), hash(&name));
@@ -555,7 +598,13 @@ impl Connection {
     }
 
     /// Restores the subscriptions of a resumed session.
-    pub(super) fn restore(&mut self, restored: Vec<Restored>) {
+    pub(super) fn restore(
+        &mut self,
+        io: &mut Io<'_>,
+        restored: Vec<Restored>,
+        retained: PendingRetained,
+    ) {
+        let mut unfinished = Vec::new();
         let mut gone = Vec::new();
         for Restored { filter: subject, group, qos, options, consumers } in restored {
             self.has_consumers |= !consumers.is_empty();
@@ -566,7 +615,23 @@ impl Connection {
                     let qos = QoS::from_number(qos).unwrap_or(QoS::AtMostOnce);
                     filter.set(qos, no_local, retain_as_published, identifier.unwrap_or(0));
                     self.has_no_local |= no_local;
-                    self.subscribe_consumers(&filter, consumers, parsed.group.as_deref());
+                    self.subscribe_releases(&filter, &consumers);
+                    let Parsed { subject, group } = parsed;
+                    let snapshot = retained.snapshots.get(&subject).copied();
+                    if snapshot.is_none() || group.is_some() || consumers.is_empty() {
+                        self.subscribe_consumers(&filter, consumers, group.as_deref());
+                        continue;
+                    }
+                    let at = unfinished.len();
+                    unfinished.push(PendingRequest {
+                        at,
+                        filter,
+                        subject,
+                        group,
+                        is_new: true,
+                        consumers,
+                        snapshot,
+                    });
                 }
                 Err(SubscribeError::Forbidden(text) | SubscribeError::Failed(text)) => {
                     log_error!(self.shared(), "{text}");
@@ -577,6 +642,56 @@ impl Connection {
         if !gone.is_empty() {
             // Otherwise their consumers would keep collecting messages that are never delivered.
             self.command(Work::Unsubscribe(gone));
+        }
+        self.resume_retained(io, unfinished, retained.progress);
+    }
+
+    /// Loads the retained messages of unfinished snapshots again.
+    fn resume_retained(
+        &mut self,
+        io: &mut Io<'_>,
+        requested: Vec<PendingRequest>,
+        progress: Progress,
+    ) {
+        let Some(session) = self.session.clone() else { return };
+        if progress != Progress::default() {
+            let tracker = Tracker::resume(progress);
+            let mut ended = tracker.snapshots();
+            for snapshot in requested.iter().filter_map(|it| it.snapshot) {
+                ended.remove(&snapshot.id);
+            }
+            session.deliveries().retained = tracker;
+            self.snapshots_loaded(io, ended);
+        }
+        if requested.is_empty() {
+            return;
+        }
+
+        session.hold();
+        let mut filters = Vec::new();
+        for PendingRequest { filter, subject, .. } in &requested {
+            filter.set_new(true);
+            filters.push(RequestedFilter {
+                filter: subject.clone(),
+                qos: filter.qos() as u8,
+                options: StoredOptions::default(),
+                retained: true,
+                group: None,
+            });
+        }
+        self.subscribing = Some(Box::new(Subscribing {
+            packet_id: PacketId::MIN,
+            codes: Vec::new(),
+            requested,
+            has_reply: true,
+            is_resumed: true,
+            is_awaited: false,
+            batches: 0,
+            unsent: None,
+        }));
+        let request = SubscribeRequest { filters, recorded: false, receive_maximum: u16::MAX };
+        if !self.command(Work::Subscribe(request)) {
+            io.close(true);
         }
     }
 
@@ -613,6 +728,7 @@ impl Connection {
             codes,
             requested,
             has_reply: false,
+            is_resumed: false,
             is_awaited: false,
             batches: 0,
             unsent: None,

@@ -125,3 +125,50 @@ fn a_leading_wildcard_matches_no_retained_topic_that_begins_with_a_dollar() {
     device.publish("$own/t", 1, true, "x");
     assert_eq!(["#", "+/t", "$own/#"].map(|filter| device.retained(filter).len()), [0, 0, 1]);
 }
+
+/// No consumer delivers retained messages, so they ended with the connection, and the next one gave
+/// their packet ids to other messages.
+#[test]
+fn a_resumed_session_gets_the_retained_messages_that_it_has_not_acknowledged() {
+    let server = start("max_ack_pending: 1, ack_wait: 1h", "");
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    (0..3).for_each(|n| publisher.publish(&format!("t/{n}"), 2, true, "kept"));
+    for (qos, acked) in [(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (2, 2)] {
+        // MQTT 5 with a session of 256 s, in which a packet counts until its PUBCOMP.
+        let hello = Hello::v5(&format!("d{qos}{acked}"), &[0x11, 0, 0, 1, 0]);
+        let mut device = Device::connect(&server, &hello);
+        device.subscribe(&[("t/+", qos)]);
+        let mut topics: Vec<String> = (0..acked).map(|_| device.receive().topic).collect();
+        let open = device.message();
+        device.leave();
+        publisher.publish("t/later", 1, false, "later");
+
+        let mut device = Device::connect(&server, &hello);
+        let rest: Vec<Message> = (acked..3).map(|_| device.receive()).collect();
+        assert!(rest.contains(&Message { dup: true, ..open }), "{rest:?}");
+        topics.extend(rest.into_iter().map(|message| message.topic));
+        topics.sort();
+        assert_eq!(topics, ["t/0", "t/1", "t/2"]);
+        assert_eq!(device.message().payload, "later");
+        device.leave();
+        assert_eq!(Device::connect(&server, &hello).message().payload, "later");
+    }
+}
+
+#[test]
+fn the_packet_id_of_a_retained_message_that_was_replaced_is_released() {
+    let server = start("", "");
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    publisher.publish("t", 2, true, "old");
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.subscribe(&[("t", 2)]);
+    let old = device.message();
+    device.leave();
+    publisher.publish("t", 1, true, "new");
+
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    assert_eq!(device.expect(0x62), old.id.to_be_bytes());
+    let new = device.receive();
+    assert_eq!((new.brief(), new.retain), (("t", "new", 1), false));
+    device.expect_nothing();
+}

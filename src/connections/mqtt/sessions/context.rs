@@ -35,6 +35,8 @@ pub(super) enum Purpose {
     Verify(usize),
     /// Creating a consumer, by its index among the needed ones.
     Create(usize),
+    /// Looking up the last retained message that a filter matches.
+    LastRetained(usize),
     /// Listing the subjects of retained messages for a filter.
     List(usize),
     /// Loading a retained message for a filter.
@@ -103,6 +105,11 @@ impl SessionContext {
     /// Generates a unique id in the format that other servers use.
     pub(super) fn name(&mut self) -> String {
         self.random.id()
+    }
+
+    /// Generates the id of a snapshot of retained messages.
+    pub(super) fn snapshot_id(&mut self) -> u64 {
+        u64::from(self.random.bits())
     }
 
     /// Asks JetStream. The reply goes to the session's flow, or to the streams if there is none.

@@ -15,6 +15,7 @@ use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{
     MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED, level_above, staging_prefix,
 };
+use crate::connections::mqtt::pending_retained::Snapshot;
 use crate::connections::mqtt::record::{ConsumerSettings, Mqtt5, Record, subscription_key};
 use jetstream::config::DeliverPolicy;
 use jetstream::util::time::DateTime;
@@ -238,6 +239,7 @@ impl Flow {
                     needed.refused = Some(failure.to_string());
                 }
             }
+            Purpose::LastRetained(filter) => self.retaining.found_last(filter, response),
             Purpose::List(filter) => self.retaining.listed(filter, response),
             Purpose::Retained(filter) => {
                 if let Some(text) = self.retaining.loaded(filter, response, context) {
@@ -315,6 +317,7 @@ impl Flow {
                 }
                 Task::Adopt { sequence } => self.adopt(*sequence, context),
                 Task::Restore { since } => self.restore(*since, context),
+                Task::SaveRetained => self.save_retained(session, context),
                 Task::Confirm => self.confirm(session, context),
                 Task::Left(_) => FlowStep::Done,
             }
@@ -342,6 +345,7 @@ impl Flow {
             Task::Subscribe(_) | Task::Unsubscribe(_) if session.connection != Some(connection) => {
                 return Some(FlowStep::Done);
             }
+            Task::SaveRetained if session.retained.is_none() => return Some(FlowStep::Done),
             Task::Subscribe(subscribe) if !subscribe.recorded => {
                 self.granted = vec![Granted::default(); subscribe.filters.len()];
                 self.stage = JobPhase::Saved;
@@ -411,6 +415,7 @@ impl Flow {
                     return FlowStep::TakesOver;
                 }
 
+                self.apply_retained(session, context);
                 self.prepare(connect, context);
                 self.stage = JobPhase::Prepared;
                 FlowStep::Continue
@@ -428,7 +433,10 @@ impl Flow {
                 session.is_watched = self.record.as_ref().is_some_and(|record| record.watched);
                 session.settle_will(self.present, context);
                 let restored = self.restored(context.settings.consumers);
-                context.notify(connection, Outcome::Connected { present: self.present, restored });
+                session.retained = None;
+                let retained = self.record.take().map(|it| it.retained).unwrap_or_default();
+                let present = self.present;
+                context.notify(connection, Outcome::Connected { present, restored, retained });
                 FlowStep::Done
             }
         }
@@ -591,10 +599,25 @@ impl Flow {
         match self.stage {
             JobPhase::Loaded => {
                 self.create_consumers(subscribe, context);
+                let lasts = self.record.as_ref().is_some_and(|record| !record.clean);
+                for (at, (wanted, granted)) in
+                    subscribe.filters.iter().zip(&self.granted).enumerate()
+                {
+                    if lasts && wanted.retained && wanted.qos > 0 && granted.refused.is_none() {
+                        self.retaining.look_up_last(at, &wanted.filter);
+                    }
+                }
                 self.stage = JobPhase::Prepared;
                 FlowStep::Continue
             }
             JobPhase::Prepared => {
+                // The consumers exist by now, and get what is published after these lookups.
+                while let Some((purpose, request)) = self.retaining.next_lookup(self.open) {
+                    self.ask(context, purpose, request);
+                }
+                if self.open > 0 {
+                    return FlowStep::Continue;
+                }
                 if self.record_subscriptions(&subscribe.filters, context) {
                     self.save(context);
                 } else {
@@ -788,9 +811,59 @@ impl Flow {
             }
         }
 
+        self.record_snapshots(&mut record, filters, context);
         let changed = record != before;
         self.record = Some(record);
         changed
+    }
+
+    /// Gives the filters that match retained messages new snapshots, in place of former ones.
+    fn record_snapshots(
+        &mut self,
+        record: &mut Record,
+        filters: &[RequestedFilter],
+        context: &mut SessionContext,
+    ) {
+        let snapshots = &mut record.retained.snapshots;
+        for (at, (wanted, granted)) in filters.iter().zip(&mut self.granted).enumerate() {
+            if granted.refused.is_some() || wanted.group.is_some() {
+                continue;
+            }
+            if let Some(last) = self.retaining.last_sequence(at).filter(|last| *last > 0) {
+                let snapshot = Snapshot { id: context.snapshot_id(), last };
+                granted.snapshot = Some(snapshot);
+                snapshots.insert(wanted.filter.clone(), snapshot);
+            } else if wanted.retained || wanted.qos == 0 {
+                snapshots.remove(&wanted.filter);
+            }
+        }
+    }
+
+    /// Applies what the connection has reported of its retained messages to the loaded record.
+    /// Returns whether that has changed.
+    fn apply_retained(&mut self, session: &Session, context: &SessionContext) -> bool {
+        if self.has_moved(context) {
+            return false;
+        }
+        match (&mut self.record, &session.retained) {
+            (Some(record), Some(update)) => record.retained.apply(update),
+            _ => false,
+        }
+    }
+
+    /// Serves [`Task::SaveRetained`]. After a failure, the next connection repeats messages.
+    fn save_retained(&mut self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
+        if self.stage == JobPhase::Saved {
+            session.sequence = self.sequence;
+            return FlowStep::Done;
+        }
+        let has_changed = self.apply_retained(session, context);
+        session.retained = None;
+        if !has_changed {
+            return FlowStep::Done;
+        }
+        self.save(context);
+        FlowStep::Continue
     }
 
     fn retain(&mut self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
@@ -811,7 +884,8 @@ impl Flow {
         }
         match self.retaining.take_batch(self.open) {
             Some((messages, done)) => {
-                context.notify(connection, Outcome::Retained { messages, done });
+                let has_failed = self.retaining.has_failed;
+                context.notify(connection, Outcome::Retained { messages, done, has_failed });
                 if done { FlowStep::Done } else { FlowStep::Continue }
             }
             None => FlowStep::Continue,
@@ -840,6 +914,7 @@ impl Flow {
                 let qos = record.subs.remove(filter).or_else(|| record.mqtt5.shared.remove(filter));
                 self.found.push(qos.is_some());
                 record.mqtt5.options.remove(filter);
+                record.retained.snapshots.remove(filter);
                 for (sid, _) in parts(filter) {
                     if let Some(consumer) = record.cons.remove(&sid) {
                         let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
@@ -942,6 +1017,9 @@ impl Flow {
             }
             JobPhase::Prepared => {
                 session.settle_will(resumes, context);
+                if self.apply_retained(session, context) {
+                    self.save(context);
+                }
                 for stream in [MESSAGES, RETAINED] {
                     self.ask(context, Purpose::Barrier, api::stream_info(stream));
                 }

@@ -33,6 +33,7 @@ pub use takeover::Takeover;
 
 use super::api::{ApiResponse, Failure, Request, code};
 use super::names::IdHash;
+use super::pending_retained::{PendingRetained, Progress, Snapshot, Update};
 use super::record::{ConsumerSettings, StoredOptions};
 use super::retained::Retained;
 use ahash::RandomState;
@@ -117,6 +118,8 @@ pub enum Work {
     Unsubscribe(Vec<String>),
     /// The connection has sent a batch of retained messages and is ready for more.
     TookRetained,
+    /// The client has acknowledged all messages of the snapshots with these ids. Not answered.
+    AckedRetained(Vec<u64>),
     /// The connection has ended. Not answered.
     Leave(Leave),
 }
@@ -142,7 +145,7 @@ pub struct Subscribe {
     /// The requested filters.
     pub filters: Vec<RequestedFilter>,
     /// Whether the record must be updated. It need not be if the session ends with its connection
-    /// and has no consumers.
+    /// and has no consumers, or if a resumed one asks only for retained messages.
     pub recorded: bool,
     /// Unacknowledged messages that the client takes. Its new consumers deliver no more than that.
     pub receive_maximum: u16,
@@ -178,6 +181,8 @@ pub struct Leave {
     pub has_disconnected: bool,
     /// The will to publish unless the client comes back in time.
     pub will: Option<DelayedWill>,
+    /// How far the client has got with its retained messages, if it has not finished.
+    pub retained: Option<Progress>,
 }
 
 /// A will with a delay interval.
@@ -211,6 +216,8 @@ pub enum Outcome {
         present: bool,
         /// The subscriptions of the resumed session.
         restored: Vec<Restored>,
+        /// The retained messages that it has not acknowledged.
+        retained: PendingRetained,
     },
     /// The session of another client id has the same hash.
     Collision(String),
@@ -234,6 +241,8 @@ pub enum Outcome {
         messages: Vec<(usize, String, Retained)>,
         /// No more follow.
         done: bool,
+        /// Some could not be loaded.
+        has_failed: bool,
     },
     /// Whether there was a subscription, for each filter in order.
     Unsubscribed(Vec<bool>),
@@ -261,6 +270,8 @@ pub struct Granted {
     pub refused: Option<String>,
     /// The filter's consumers, including those that already existed.
     pub consumers: Vec<Consumer>,
+    /// The filter's retained messages, if they must outlast the connection.
+    pub snapshot: Option<Snapshot>,
 }
 
 /// A consumer for a subscription with QoS 1 or 2.
@@ -333,6 +344,8 @@ struct Session {
     /// The last CONNECT has set [`Record::watched`](super::record::Record::watched).
     is_watched: bool,
     will: Option<Box<PendingWill>>,
+    /// For [`Task::SaveRetained`], or for a takeover that runs before it.
+    retained: Option<Box<Update>>,
     jobs: VecDeque<Job>,
     flow: Option<Box<Flow>>,
 }
@@ -353,6 +366,8 @@ enum Task {
     Connect(Connect),
     Subscribe(Subscribe),
     Unsubscribe(Vec<String>),
+    /// Store [`Session::retained`].
+    SaveRetained,
     /// The connection closed before it got its session.
     Left(Box<Leave>),
     /// Remove the stored state of a session that has ended.
@@ -527,7 +542,20 @@ impl Sessions {
                 }
                 return self.advance(hash);
             }
-            Work::Leave(leave) => return self.leave(hash, connection, Box::new(leave)),
+            Work::AckedRetained(snapshots) => {
+                if let Some(update) = self.update_retained(hash, connection) {
+                    update.finished.extend(snapshots);
+                }
+                return self.advance(hash);
+            }
+            Work::Leave(mut leave) => {
+                if let Some(progress) = leave.retained.take()
+                    && let Some(update) = self.update_retained(hash, connection)
+                {
+                    update.progress = Some(progress);
+                }
+                return self.leave(hash, connection, Box::new(leave));
+            }
         };
 
         let session = self.sessions.entry(hash).or_default();
@@ -536,6 +564,17 @@ impl Sessions {
         }
         session.jobs.push_back(Job { connection, work: task });
         self.advance(hash);
+    }
+
+    /// Returns the update of a session's retained messages, and queues the job that stores it;
+    /// `None` if the connection has lost the session.
+    fn update_retained(&mut self, hash: IdHash, connection: u64) -> Option<&mut Update> {
+        let session =
+            self.sessions.get_mut(&hash).filter(|it| it.connection == Some(connection))?;
+        if !session.jobs.iter().any(|job| matches!(job.work, Task::SaveRetained)) {
+            session.jobs.push_back(Job { connection: 0, work: Task::SaveRetained });
+        }
+        Some(session.retained.get_or_insert_default().as_mut())
     }
 
     /// Whether a client id reconnects too soon after a takeover.

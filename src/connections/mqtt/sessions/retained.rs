@@ -11,7 +11,7 @@ use crate::connections::mqtt::message;
 use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, level_above};
 use crate::connections::mqtt::retained::Retained;
 use ::sublist::subject::subject_has_wildcard;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The maximum number of requests in flight for one SUBSCRIBE.
 const MAX_OPEN: usize = 64;
@@ -34,12 +34,24 @@ pub(super) fn expires_at(header: &[u8], stored: &api::StoredMessage) -> Option<u
     message::expires_at(header, millis(&stored.time))
 }
 
+/// The subject filters of the stored messages that a filter matches.
+fn stored_filters(filter: &str) -> impl Iterator<Item = String> {
+    let above = level_above(filter).map(|(_, subject)| subject);
+    above.into_iter().chain([filter]).map(|subject| format!("{RETAINED_PREFIX}{subject}"))
+}
+
 /// A message for the filter of that number.
 pub(super) type Found = (usize, String, Retained);
 
 /// The progress of loading retained messages for one SUBSCRIBE.
 #[derive(Default)]
 pub(super) struct RetainedMessages {
+    /// Filters whose last message is still to be looked up.
+    lookups: Vec<(usize, String)>,
+    /// See [`RetainedMessages::last_sequence`].
+    last: BTreeMap<usize, u64>,
+    /// A list or a message could not be loaded.
+    pub has_failed: bool,
     /// Filters whose subjects are still to be listed, each with its offset.
     lists: VecDeque<(usize, String, u64)>,
     /// Filters whose subjects are being listed, each with its offset.
@@ -53,12 +65,44 @@ pub(super) struct RetainedMessages {
 }
 
 impl RetainedMessages {
+    /// Has the last message of a filter looked up, for its snapshot.
+    pub(super) fn look_up_last(&mut self, at: usize, filter: &str) {
+        self.lookups.extend(stored_filters(filter).map(|stored| (at, stored)));
+    }
+
+    /// Returns the next request for a last message, unless too many are in flight.
+    pub(super) fn next_lookup(&mut self, open: usize) -> Option<(Purpose, Request)> {
+        if open >= MAX_OPEN {
+            return None;
+        }
+        let (at, filter) = self.lookups.pop()?;
+        Some((Purpose::LastRetained(at), api::load_last(RETAINED, &filter)))
+    }
+
+    /// Handles the last message of a filter.
+    pub(super) fn found_last(&mut self, at: usize, response: Result<ApiResponse, Failure>) {
+        let sequence = match response.map(|response| response.message) {
+            Ok(Some(message)) => message.seq,
+            Err(failure) if failure.is(code::NO_MESSAGE) => 0,
+            // Any message may belong to the snapshot.
+            _ => u64::MAX,
+        };
+        let last = self.last.entry(at).or_default();
+        *last = sequence.max(*last);
+    }
+
+    /// The sequence of a filter's last message, or 0; `None` if it was not looked up.
+    pub(super) fn last_sequence(&self, at: usize) -> Option<u64> {
+        self.last.get(&at).copied()
+    }
+
     /// Looks for messages of these filters.
     pub(super) fn begin<'a>(&mut self, filters: impl Iterator<Item = (usize, &'a str)>) {
         for (at, filter) in filters {
-            let above = level_above(filter).map(|(_, subject)| subject);
-            for subject in above.into_iter().chain([filter]) {
-                let stored = format!("{RETAINED_PREFIX}{subject}");
+            if self.last_sequence(at) == Some(0) {
+                continue;
+            }
+            for stored in stored_filters(filter) {
                 if subject_has_wildcard(stored.as_bytes()) {
                     self.lists.push_back((at, stored, 0));
                 } else {
@@ -96,6 +140,7 @@ impl RetainedMessages {
         let Some((_, filter, offset)) = place.map(|place| self.listing.remove(place)) else {
             return;
         };
+        self.has_failed |= response.is_err();
         // Without a list there is nothing to send, which is no reason to end the connection.
         let Ok(response) = response else { return };
         let subjects = response.state.and_then(|state| state.subjects).unwrap_or_default();
@@ -116,7 +161,10 @@ impl RetainedMessages {
         let stored = match response {
             Ok(response) => response.message?,
             Err(failure) if failure.is(code::NO_MESSAGE) => return None,
-            Err(failure) => return Some(format!("error loading retained messages: {failure}")),
+            Err(failure) => {
+                self.has_failed = true;
+                return Some(format!("error loading retained messages: {failure}"));
+            }
         };
 
         let subject = stored.subject.strip_prefix(RETAINED_PREFIX)?.to_owned();
@@ -130,6 +178,7 @@ impl RetainedMessages {
                 None
             }
             Ok(mut retained) => {
+                retained.sequence = stored.seq;
                 retained.expires_at = expires_at(&retained.header, &stored);
                 if retained.expires_at.is_some_and(|at| at <= context.now) {
                     context.delete_marker_later(stored.seq);

@@ -132,11 +132,17 @@ impl Streams {
             ["STREAM", "PURGE", _] => json!({"success": true, "purged": 0}),
             ["STREAM", "MSG", "GET", name] => {
                 let last = body["last_by_subj"].as_str().unwrap();
-                match self.messages.get(name).map(|messages| messages.get(last)) {
+                let found = self.messages.get(name).map(|messages| {
+                    let matching = messages.iter().filter(|(subject, _)| {
+                        ::sublist::subject::match_literal(subject.as_bytes(), last.as_bytes())
+                    });
+                    messages.get_key_value(last).or_else(|| matching.max_by_key(|(_, it)| it.0))
+                });
+                match found {
                     None => refusal(10059),
                     Some(None) => refusal(10037),
-                    Some(Some((sequence, header, payload))) => json!({"message": {
-                        "subject": last,
+                    Some(Some((subject, (sequence, header, payload)))) => json!({"message": {
+                        "subject": subject,
                         "seq": sequence,
                         "hdrs": BASE64.encode(header),
                         "data": BASE64.encode(payload),
@@ -329,7 +335,7 @@ impl World {
     /// Whether the last CONNECT has found a session, and its subscriptions.
     fn present(&mut self) -> (bool, Vec<Restored>) {
         match self.last() {
-            Outcome::Connected { present, restored } => (present, restored),
+            Outcome::Connected { present, restored, .. } => (present, restored),
             other => panic!("{other:?}"),
         }
     }
@@ -509,6 +515,51 @@ fn two_ids_with_one_hash_do_not_share_a_session() {
 }
 
 #[test]
+fn unacknowledged_retained_messages_outlast_every_end_of_a_connection() {
+    for end in ["leave", "takeover", "remote takeover", "kill"] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        for subject in ["$MQTT.rmsgs.a", "$MQTT.rmsgs.a.b"] {
+            world.streams.store(subject, b"NATS/1.0\r\nNmqtt-RFlags:3\r\n\r\n", b"x");
+        }
+        let last = world.streams.sequence;
+        world.subscribe(1, "sub", &[("a.>", 1), ("a", 0), ("none", 1)]);
+        let snapshot = world.granted()[0].snapshot.unwrap();
+        assert_eq!(snapshot.last, last);
+
+        let mut progress = Progress { acked: vec![(snapshot.id, last)], held: Vec::new() };
+        let leave = Leave { retained: Some(progress.clone()), ..Leave::default() };
+        match end {
+            "leave" => world.leave(1, "sub", leave),
+            "takeover" => {
+                world.connect(2, "sub", false);
+                world.leave(1, "sub", leave);
+            }
+            "remote takeover" => {
+                let request = Takeover::Request { server: "SERVER01".to_owned(), resumes: true };
+                world.sessions.takeover(IdHash::of("sub"), request, world.now);
+                world.run();
+                // The record and the two barriers, but no later job.
+                world.requests_left = 3;
+                world.leave(1, "sub", leave);
+                assert_eq!(world.takeovers, [Takeover::Done]);
+            }
+            _ => progress = Progress::default(),
+        }
+        if end != "takeover" {
+            world.replace_server(settings());
+            world.connect(2, "sub", false);
+        }
+
+        let Outcome::Connected { retained, .. } = world.last() else { panic!("{end}") };
+        let snapshots = BTreeMap::from([("a.>".to_owned(), snapshot)]);
+        assert_eq!(retained, PendingRetained { snapshots, progress }, "{end}");
+        world.command(2, "sub", Work::AckedRetained(vec![snapshot.id]));
+        assert!(world.streams.record("sub").unwrap()["retained"].is_null(), "{end}");
+    }
+}
+
+#[test]
 fn retained_messages_come_in_parts_until_the_last() {
     let mut world = World::new();
     world.connect(1, "sub", false);
@@ -525,7 +576,7 @@ fn retained_messages_come_in_parts_until_the_last() {
     let mut parts = 0;
     let mut ended = false;
     for (_, outcome) in world.told() {
-        if let Outcome::Retained { messages, done } = outcome {
+        if let Outcome::Retained { messages, done, .. } = outcome {
             assert!(!ended);
             ended = done;
             parts += 1;
@@ -1065,7 +1116,7 @@ fn a_connect_waits_for_the_server_with_the_will_and_survives_its_last_write() {
 #[test]
 fn a_kill_at_any_request_leaves_no_consumer_without_a_session() {
     for clean in [true, false] {
-        for requests in 0..8 {
+        for requests in 0..10 {
             let mut world = World::new();
             world.connect(1, "sub", clean);
             world.subscribe(1, "sub", &[("old", 2 - u8::from(clean))]);

@@ -1,0 +1,192 @@
+//! Retained messages with QoS 1 or 2 that a session has not acknowledged yet [MQTT-4.4.0-1].
+//!
+//! No consumer delivers them, so the session's record has their state. A SUBSCRIBE stores a
+//! [`Snapshot`] for each filter that matches any, and the last acknowledgement removes it. A
+//! connection that ends sooner stores its [`Progress`], and the next one sends the rest.
+//!
+//! Invariant: a lost write repeats messages, and loses none.
+
+use parser::mqtt::PacketId;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// The acknowledgements that a record holds. A resumed session gets further messages again.
+const MAX_ACKED: usize = 8_192;
+/// The packet ids that a record holds: the default window.
+const MAX_HELD: usize = 1_024;
+
+/// The id of a [`Snapshot`], and the stream sequence of one of its messages.
+pub type MessageId = (u64, u64);
+
+/// The retained messages that a filter matched at its SUBSCRIBE.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// A random number, from which the packet ids are derived.
+    pub id: u64,
+    /// The last stream sequence. The subscription's consumers deliver later messages.
+    pub last: u64,
+}
+
+/// How far a client has got with its snapshots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Progress {
+    /// The messages whose PUBACK or PUBREC has arrived.
+    pub acked: Vec<MessageId>,
+    /// The messages that were sent with QoS 2. The client may hold their ids until a PUBREL.
+    pub held: Vec<(MessageId, PacketId)>,
+}
+
+/// The state in a session's record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PendingRetained {
+    /// The unfinished snapshots, by filter.
+    pub snapshots: BTreeMap<String, Snapshot>,
+    /// What the last connection has left.
+    pub progress: Progress,
+}
+
+/// What a connection has reported, until it is stored.
+#[derive(Default)]
+pub(super) struct Update {
+    /// The ids of finished snapshots.
+    pub finished: BTreeSet<u64>,
+    pub progress: Option<Progress>,
+}
+
+impl PendingRetained {
+    /// Applies an update, and returns whether that has changed anything.
+    pub(super) fn apply(&mut self, update: &Update) -> bool {
+        let before = self.clone();
+        if let Some(progress) = &update.progress {
+            self.progress.clone_from(progress);
+        }
+        self.snapshots.retain(|_, snapshot| !update.finished.contains(&snapshot.id));
+        let unfinished: BTreeSet<u64> = self.snapshots.values().map(|it| it.id).collect();
+        self.progress.acked.retain(|(snapshot, _)| unfinished.contains(snapshot));
+        // A packet id outlasts its subscription.
+        self.progress.held.retain(|((snapshot, _), _)| !update.finished.contains(snapshot));
+        *self != before
+    }
+}
+
+/// Follows the messages of snapshots through one connection's window.
+#[derive(Default)]
+pub(super) struct Tracker {
+    /// The messages that are queued or sent.
+    open: BTreeSet<MessageId>,
+    sent: BTreeMap<PacketId, MessageId>,
+    /// See [`Progress`].
+    acked: BTreeSet<MessageId>,
+    held: BTreeMap<MessageId, PacketId>,
+    /// The unfinished snapshots of which all messages have been queued.
+    loaded: BTreeSet<u64>,
+    finished: Vec<u64>,
+}
+
+fn messages_of(snapshot: u64) -> RangeInclusive<MessageId> {
+    (snapshot, 0)..=(snapshot, u64::MAX)
+}
+
+impl Tracker {
+    /// Goes on where the previous connection has ended.
+    pub(super) fn resume(progress: Progress) -> Tracker {
+        Tracker {
+            acked: progress.acked.into_iter().take(MAX_ACKED).collect(),
+            held: progress.held.into_iter().take(MAX_HELD).collect(),
+            ..Tracker::default()
+        }
+    }
+
+    /// What the next connection must know, if there is anything.
+    pub(super) fn progress(&self) -> Option<Progress> {
+        let held = self.held.iter().take(MAX_HELD).map(|(message, id)| (*message, *id)).collect();
+        let progress = Progress { acked: self.acked.iter().copied().collect(), held };
+        (progress != Progress::default()).then_some(progress)
+    }
+
+    /// Whether the client has a message already, or is about to get it.
+    pub(super) fn knows(&self, message: MessageId) -> bool {
+        self.acked.contains(&message) || self.open.contains(&message)
+    }
+
+    /// The packet id that the client may hold for a message.
+    pub(super) fn held_id(&self, message: MessageId) -> Option<PacketId> {
+        self.held.get(&message).copied()
+    }
+
+    /// Whether this packet id belongs to a message of a snapshot.
+    pub(super) fn has_sent(&self, id: PacketId) -> bool {
+        self.sent.contains_key(&id)
+    }
+
+    pub(super) fn queued(&mut self, message: MessageId) {
+        self.open.insert(message);
+    }
+
+    pub(super) fn sent(&mut self, message: MessageId, id: PacketId, is_exactly_once: bool) {
+        self.sent.insert(id, message);
+        if is_exactly_once {
+            self.held.insert(message, id);
+        }
+    }
+
+    /// Handles the client's acknowledgement of any packet.
+    pub(super) fn answered(&mut self, id: PacketId) {
+        if let Some(message) = self.sent.remove(&id) {
+            self.settle(message);
+        }
+    }
+
+    /// Records that a message need not be sent again.
+    pub(super) fn settle(&mut self, message: MessageId) {
+        self.open.remove(&message);
+        self.held.remove(&message);
+        if self.acked.len() < MAX_ACKED {
+            self.acked.insert(message);
+        }
+        self.check_finished(message.0);
+    }
+
+    /// Records that no more messages of a snapshot follow. Returns those that are gone although the
+    /// client may hold their packet ids; they count as queued.
+    pub(super) fn loaded(&mut self, snapshot: u64) -> Vec<(MessageId, PacketId)> {
+        let mut gone = Vec::new();
+        for (message, id) in self.held.range(messages_of(snapshot)) {
+            if self.open.insert(*message) {
+                gone.push((*message, *id));
+            }
+        }
+        self.loaded.insert(snapshot);
+        self.check_finished(snapshot);
+        gone
+    }
+
+    fn check_finished(&mut self, snapshot: u64) {
+        let is_open = self.open.range(messages_of(snapshot)).next().is_some();
+        if is_open || !self.loaded.remove(&snapshot) {
+            return;
+        }
+        while let Some(message) = self.acked.range(messages_of(snapshot)).next().copied() {
+            self.acked.remove(&message);
+        }
+        self.finished.push(snapshot);
+    }
+
+    /// Takes the ids of the snapshots of which all messages are acknowledged.
+    pub(super) fn take_finished(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.finished)
+    }
+
+    /// Whether an acknowledgement could finish a snapshot.
+    pub(super) fn awaits_acks(&self) -> bool {
+        !self.loaded.is_empty()
+    }
+
+    /// The ids of the snapshots of which there is progress.
+    pub(super) fn snapshots(&self) -> BTreeSet<u64> {
+        self.acked.iter().chain(self.held.keys()).map(|message| message.0).collect()
+    }
+}
