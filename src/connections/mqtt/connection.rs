@@ -788,7 +788,6 @@ impl Connection {
 
         let mut leave = Leave::default();
         if let Some(session) = &self.session {
-            self.service.publishers.remove(shared.cid);
             if let Some(peer) = &self.peer {
                 leave.ends = peer.ends;
                 leave.expiry = peer.expiry;
@@ -822,6 +821,8 @@ impl Connection {
         }
 
         if let Some(peer) = peer {
+            // After the will, which registers the session if it is retained.
+            peer.names.replies.publishers.remove(shared.cid);
             let work = Work::Leave(leave);
             let command = Command { connection: shared.cid, session: peer.hash, work };
             // This fails only at shutdown, when the thread has stopped.

@@ -7,12 +7,14 @@
 //! * [`session`] and the [`deliveries`] engine: packets that a client has not acknowledged yet;
 //! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the Go server;
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
+//! * [`replies`]: the signed subjects on which JetStream replies;
 //! * [`sparkplug`]: births and deaths of Sparkplug B.
 
 pub(crate) mod api;
 pub(crate) mod connection;
 pub mod deliveries;
 mod held_requests;
+mod input;
 pub(crate) mod message;
 pub mod names;
 mod publish;
@@ -20,6 +22,7 @@ mod pubrel_queue;
 pub(crate) mod receiver;
 pub mod record;
 mod releases;
+mod replies;
 pub mod retained;
 mod retained_writes;
 pub(crate) mod service;

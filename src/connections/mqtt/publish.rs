@@ -18,6 +18,7 @@ use super::receiver::{
     ACKED, RELEASED, RELEASED_STORED, RELEASING, RETAINED, STAGED, STORED, STORED_TWICE, UNSTAGED,
     is_overloaded,
 };
+use super::replies::ReplySubject;
 use super::retained::NewRetained;
 use super::sessions::{DelayedWill, Prepared};
 use super::sparkplug::{self, Certificate, KEPT_SUBJECT, KEPT_TOPIC};
@@ -35,7 +36,6 @@ use parser::mqtt::{
     Ack, Connect, Frame, Packet, PacketError, PacketId, Property, Publish, QoS, Reason, Version,
     decode, encode, packet_type,
 };
-use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -213,9 +213,6 @@ impl Staged {
     }
 }
 
-/// A reply subject.
-type ReplySubject = SmallVec<[u8; 64]>;
-
 /// A message that is to be delivered.
 struct Publication<'a> {
     published: Published,
@@ -285,20 +282,17 @@ impl Connection {
 
     /// Builds the reply subject for the request of this number.
     fn reply_subject(&mut self, what: u8, number: u32, id: u16) -> ReplySubject {
+        let Some(peer) = &self.peer else { return ReplySubject::new() };
+        let replies = &peer.names.replies;
         if !std::mem::replace(&mut self.staged.is_registered, true)
             && let Some(session) = &self.session
         {
-            self.service.publishers.add(session);
+            replies.publishers.add(session);
         }
 
-        let replies = self.peer.as_ref().map_or("", |peer| &peer.names.replies);
-        let mut reply = ReplySubject::new();
-        reply.extend_from_slice(replies.as_bytes());
-        reply.extend_from_slice(b"MS.");
-        reply.extend_from_slice(Decimal::new(self.shared().cid).as_bytes());
-        reply.extend_from_slice(&[b'.', what]);
-        reply.extend_from_slice(Decimal::new(u64::from(number) << 16 | u64::from(id)).as_bytes());
-        reply
+        let connection = Decimal::new(self.shared().cid);
+        let request = Decimal::new(u64::from(number) << 16 | u64::from(id));
+        replies.subject(&[b"MS.", connection.as_bytes(), &[b'.', what], request.as_bytes()])
     }
 
     fn acknowledge(&self, io: &mut Io<'_>, packet: u8, id: PacketId, reason: u8) {
@@ -599,10 +593,10 @@ impl Connection {
         let stored = format!("{RETAINED_PREFIX}{subject}");
 
         if payload.is_empty() {
-            let names = self.peer.as_ref().map(|peer| peer.names.clone());
-            let reply = names.map_or(String::new(), |names| self.service.removal_reply(&names));
-            self.begin_retained_write(account, reply.as_bytes());
-            self.request(context, io, stored.as_bytes(), reply.as_bytes(), &header, b"");
+            let reply = self.peer.as_ref().map(|peer| peer.names.replies.removal());
+            let reply = reply.unwrap_or_default();
+            self.begin_retained_write(account, &reply);
+            self.request(context, io, stored.as_bytes(), &reply, &header, b"");
             return false;
         }
 

@@ -7,9 +7,10 @@ use super::connection::Event;
 use super::deliveries::{DeliveryId, Offer, QueuedPublish};
 use super::message::{self, Published};
 use super::names::{MESSAGES, MESSAGES_PREFIX};
+use super::replies::Replies;
 use super::retained::Retained;
 use super::retained_writes::RetainedWrites;
-use super::session::{Publishers, Session};
+use super::session::Session;
 use super::sparkplug::{self, Certificate};
 use crate::connections::worker;
 use crate::core::account::Account;
@@ -126,8 +127,8 @@ pub(crate) enum Receiver {
     Consumer(Arc<Session>, Arc<Filter>, u64),
     /// Stored PUBREL packets that the client has not acknowledged, and the domain of its session.
     Releases(Arc<Session>, Box<str>),
-    /// JetStream's replies to clients that publish.
-    Answers(Arc<Publishers>, Arc<RetainedWrites>),
+    /// JetStream's replies to the clients of one account that publish.
+    Answers(Arc<Replies>, Arc<RetainedWrites>),
 }
 
 /// A buffer for the topic of an outgoing packet.
@@ -311,8 +312,8 @@ impl MqttReceiver for Receiver {
                 queue_pubrel(session, id, header, message.reply);
                 true
             }
-            Receiver::Answers(publishers, retained_writes) => {
-                respond(publishers, retained_writes, stager, message);
+            Receiver::Answers(replies, retained_writes) => {
+                respond(replies, retained_writes, stager, message);
                 true
             }
         }
@@ -653,12 +654,13 @@ pub(super) fn is_overloaded(response: &[u8]) -> bool {
 /// kind, then its number and the packet id as one integer; the token before it is the connection
 /// id.
 fn respond(
-    publishers: &Publishers,
+    replies: &Replies,
     retained_writes: &RetainedWrites,
     stager: &mut Stager,
     message: &Message<'_>,
 ) {
-    let mut tokens = message.routed_by().rsplit(|byte| *byte == b'.');
+    let Some(signed) = replies.verify(message.routed_by()) else { return };
+    let mut tokens = signed.rsplit(|byte| *byte == b'.');
     let (Some(last), Some(connection)) = (tokens.next(), tokens.next()) else { return };
     let Some((what, digits)) = last.split_first() else { return };
     if *what == RETAINED {
@@ -667,7 +669,7 @@ fn respond(
     }
 
     let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u64>().ok();
-    let session = number(connection).and_then(|connection| publishers.get(connection));
+    let session = number(connection).and_then(|connection| replies.publishers.get(connection));
     let (Some(session), Some(both)) = (session, number(digits)) else { return };
     let id = (both & 0xffff) as u16;
     if *what == ACKED {

@@ -8,14 +8,15 @@
 use super::api::delete_message;
 use super::connection::Event;
 use super::deliveries::AccountQueues;
+use super::input::{Input, MessageKind};
 use super::message::MessageProperties;
-use super::names::{IdHash, RETAINED, RETAINED_PREFIX, SESSIONS_PREFIX, request_info};
+use super::names::{RETAINED, RETAINED_PREFIX, SESSIONS_PREFIX, request_info};
 use super::receiver::Receiver;
 use super::record::ConsumerSettings;
 use super::releases::Releases;
+use super::replies::Replies;
 use super::retained::NewRetained;
 use super::retained_writes::RetainedWrites;
-use super::session::Publishers;
 use super::sessions::{
     Command, Effect, Hosting, Level, Prepared, PublishCheck, Sessions, Settings, Takeover,
 };
@@ -37,7 +38,6 @@ use parking_lot::{Mutex, RwLock};
 use parser::mqtt::QoS;
 use parser::mqtt::topic::from_subject;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -51,10 +51,6 @@ const FIRST_SEARCH_MS: u64 = 10_000;
 const MAX_SEARCH_INTERVAL_MS: u64 = 15 * 60 * 1000;
 /// The first search if a restart ends the consumers: a leafnode may publish before any client.
 const URGENT_SEARCH_MS: u64 = 100;
-
-/// The low bit of a service subscription's tag; the other bits hold the account id.
-const ANSWERS: u64 = 0;
-const NOTICES: u64 = 1;
 
 /// A task for the `mqtt` thread.
 enum Task {
@@ -70,8 +66,8 @@ enum Task {
 
 /// The subject prefixes that an account's connections use for JetStream requests.
 pub(crate) struct Names {
-    /// The prefix of reply subjects.
-    pub replies: String,
+    /// The account's reply subjects.
+    pub replies: Arc<Replies>,
     /// The prefix of API subjects.
     pub api: String,
     /// The domain that the sessions are stored in, or empty.
@@ -84,8 +80,6 @@ pub struct MqttService {
     pub reactors: Arc<Reactors>,
     /// The hash of the server's name.
     pub server_hash: String,
-    /// The sessions that JetStream's responses to publishes are routed to.
-    pub publishers: Arc<Publishers>,
     /// QoS 2 messages that were released lately.
     pub(super) releases: Releases,
     /// How long JetStream may take to answer, in milliseconds.
@@ -102,7 +96,6 @@ pub struct MqttService {
     queues: Mutex<HashMap<u32, AccountQueues>>,
     /// The unconfirmed writes of retained messages, by account id.
     retained_writes: Mutex<HashMap<u32, Arc<RetainedWrites>>>,
-    requests: AtomicU64,
 }
 
 fn consumers(o: &Options) -> ConsumerSettings {
@@ -137,7 +130,6 @@ impl MqttService {
         Some(Arc::new(MqttService {
             reactors,
             server_hash: node_hash(name),
-            publishers: Arc::default(),
             releases: Releases::default(),
             api_timeout_ms: if timeout == 0 { API_TIMEOUT.as_millis() as u64 } else { timeout },
             reject_qos2_publish: m.reject_qos2_publish,
@@ -148,7 +140,6 @@ impl MqttService {
             names: Mutex::default(),
             queues: Mutex::default(),
             retained_writes: Mutex::default(),
-            requests: AtomicU64::new(0),
         }))
     }
 
@@ -207,7 +198,7 @@ impl MqttService {
                 Some(domain) => format!("$JS.{domain}.API."),
                 None => "$JS.API.".to_owned(),
             };
-            let replies = format!("$MQTT.JSA.{}.", self.server_hash);
+            let replies = Arc::new(Replies::new(&self.server_hash));
             Arc::new(Names { replies, api, domain: session_domain(options, &account.name) })
         };
         names.entry(account.id).or_insert_with(make).clone()
@@ -221,13 +212,6 @@ impl MqttService {
     /// The account's retained messages that are being stored.
     pub(super) fn retained_writes(&self, account: &Account) -> Arc<RetainedWrites> {
         self.retained_writes.lock().entry(account.id).or_default().clone()
-    }
-
-    /// Returns a reply subject for the removal of a retained message. The response on it triggers
-    /// the deletion of the stored removal marker.
-    pub(crate) fn removal_reply(&self, names: &Names) -> String {
-        let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        format!("{}RM.{number}", names.replies)
     }
 }
 
@@ -375,7 +359,7 @@ impl Driver {
                             if !std::mem::replace(&mut entry.has_had_client, true) {
                                 entry.update_replicas(&server);
                             }
-                            entry.sessions.command(command, now);
+                            Input::Command(command).dispatch(&mut entry.sessions, now);
                             self.carry_out(account.id);
                         }
                     }
@@ -477,18 +461,15 @@ impl Driver {
         let options = server.options();
         let service = &self.service;
         let client = Client::new(&server, Kind::Account, account, self.context.inbox());
-        let tag = u64::from(account.id) << 1;
         let own = format!("$MQTT.JSA.{}", service.server_hash);
-        let subjects =
-            [(format!("{own}.*.*"), ANSWERS), ("$MQTT.JSA.*.SP.*.*".to_owned(), NOTICES)];
         let mut interests = Vec::new();
-        for (subject, what) in subjects {
+        for subject in [format!("{own}.*.*"), "$MQTT.JSA.*.SP.*.*".to_owned()] {
             // The subjects are valid, and only a full index refuses one.
-            interests.push(client.subscribe(subject.as_bytes(), None, tag | what).ok()?);
+            interests.push(client.subscribe(subject.as_bytes(), None, 0).ok()?);
         }
 
-        let responses =
-            Receiver::Answers(service.publishers.clone(), service.retained_writes(account));
+        let names = service.names(&options, account);
+        let responses = Receiver::Answers(names.replies.clone(), service.retained_writes(account));
         let subject = format!("{own}.MS.*.*");
         let to = Destination::Mqtt(Box::new(responses));
         let subscription = Subscription::new(subject.as_bytes(), None, b"mqtt", to);
@@ -511,7 +492,7 @@ impl Driver {
             account: account.clone(),
             sessions: Sessions::new(settings, server.random_below(u64::MAX)),
             client,
-            names: service.names(&options, account),
+            names,
             info: request_info(&account.name),
             _interests: interests,
             has_had_client: false,
@@ -519,35 +500,16 @@ impl Driver {
     }
 
     fn received(&mut self, message: &Received<'_>, now: u64) {
-        let id = u32::try_from(message.tag() >> 1).unwrap_or(0);
+        let Some(id) = message.account().map(|account| account.id) else { return };
         let Some(entry) = self.accounts.get_mut(&id) else { return };
-        let mut tokens = message.subject.split(|byte| *byte == b'.');
-        let server = tokens.nth(2).unwrap_or_default();
-        let kind = tokens.next().unwrap_or_default();
-        let last = tokens.next_back().unwrap_or_default();
-        let number = std::str::from_utf8(last).ok().and_then(|digits| digits.parse().ok());
-        let is_own = server == self.service.server_hash.as_bytes();
-
-        if kind == b"RM" {
-            self.service.retained_writes(&entry.account).confirm(message.subject);
-            entry.sessions.marker_stored(message.body, now);
-        } else if kind == Takeover::KIND.as_bytes() {
-            if let (Some(hash), Ok(message)) =
-                (IdHash::parse(last), serde_json::from_slice(message.body))
-            {
-                entry.sessions.takeover(hash, message, now);
-            }
-        } else if is_own {
-            // Responses for session records arrive on both subscriptions; the engine ignores the
-            // duplicate.
-            if let Some(number) = number {
-                entry.sessions.replied(number, message.body, now);
-            }
-        } else if message.tag() & 1 == NOTICES
-            && let Some(hash) = tokens.next().and_then(IdHash::parse)
-        {
-            entry.sessions.noticed(hash, message.body, now);
+        let Received { subject, body, .. } = *message;
+        let (replies, own) = (&entry.names.replies, &self.service.server_hash);
+        let Some(kind) = MessageKind::of(replies, own, subject, body.len()) else { return };
+        if kind == MessageKind::MarkerStored {
+            self.service.retained_writes(&entry.account).confirm(subject);
         }
+
+        Input::Message(kind, body.into()).dispatch(&mut entry.sessions, now);
         self.carry_out(id);
     }
 
@@ -558,10 +520,11 @@ impl Driver {
         while let Some(effect) = entry.sessions.poll_effect() {
             match effect {
                 Effect::Ask(number, request) => {
-                    let reply = match request.session {
-                        Some(hash) => format!("{}SP.{hash}.{number}", entry.names.replies),
-                        None => format!("{}{}.{number}", entry.names.replies, request.kind),
+                    let parts = match request.session {
+                        Some(hash) => format!("SP.{hash}.{number}"),
+                        None => format!("{}.{number}", request.kind),
                     };
+                    let reply = entry.names.replies.subject(&[parts.as_bytes()]);
                     let subject = match request.subject.starts_with('$') {
                         true => request.subject,
                         false => format!("{}{}", entry.names.api, request.subject),
@@ -605,14 +568,14 @@ impl Driver {
                     let origin = &self.service.server_hash;
                     let new = NewRetained { topic: &topic, qos, origin, source: "", extra };
                     new.put_header(&mut header, true);
-                    let reply = self.service.removal_reply(&entry.names);
+                    let reply = entry.names.replies.removal();
                     let subject = format!("{RETAINED_PREFIX}{subject}");
                     publish(&mut self.context, entry, &subject, &reply, &header, b"");
                 }
                 Effect::DeleteMarker(sequence) => {
                     let request = delete_message(RETAINED, sequence);
                     let subject = format!("{}{}", entry.names.api, request.subject);
-                    publish(&mut self.context, entry, &subject, "", &entry.info, &request.body);
+                    publish(&mut self.context, entry, &subject, b"", &entry.info, &request.body);
                 }
                 Effect::Publish(messages) => {
                     for Prepared { subject, reply, header, payload } in &messages {
@@ -628,7 +591,7 @@ impl Driver {
                     // Serialising a plain structure into memory cannot fail.
                     let body = serde_json::to_vec(&message).unwrap_or_default();
                     let is_sent = Takeover::subject(&to, hash).is_some_and(|subject| {
-                        publish(&mut self.context, entry, &subject, "", b"", &body)
+                        publish(&mut self.context, entry, &subject, b"", b"", &body)
                     });
                     if !is_sent && message != Takeover::Done {
                         entry.sessions.takeover(hash, Takeover::Done, now);
@@ -650,7 +613,7 @@ fn publish(
     context: &mut Context,
     entry: &AccountEntry,
     subject: &str,
-    reply: &str,
+    reply: &[u8],
     header: &[u8],
     body: &[u8],
 ) -> bool {
@@ -665,6 +628,6 @@ fn publish(
         }
         None => subject.as_bytes(),
     };
-    let message = Outgoing { subject, reply: reply.as_bytes(), header, body };
+    let message = Outgoing { subject, reply, header, body };
     context.publisher.publish(&entry.client, &message)
 }

@@ -195,8 +195,8 @@ impl Session {
     }
 }
 
-/// The sessions of clients that publish with QoS 1 or 2, by connection id, for routing JetStream's
-/// responses.
+/// The sessions of one account's clients that publish with QoS 1 or 2, by connection id, for
+/// routing JetStream's responses.
 #[derive(Default)]
 pub struct Publishers(RwLock<HashMap<u64, Arc<Session>, ahash::RandomState>>);
 
