@@ -7,6 +7,9 @@
 
 use crate::api::subjects::is_dead_letter_reply;
 
+/// JetStream's replies to MQTT sessions, their staged messages, and their stored PUBRELs.
+const MQTT_STATE: [&[u8]; 3] = [b"$MQTT.JSA.", b"$MQTT.qos2.in.", b"$MQTT.out."];
+
 /// Who chose the subject of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
@@ -53,8 +56,11 @@ impl Rule {
         } else if is_below(b"_GR_.") {
             // The next server removes this routing prefix, and does not check what is left.
             Some(Rule { publish: &[Server], reply: &[Server] })
-        } else if is_dead_letter_reply(subject) {
-            // A stream's acknowledgement of a dead letter removes the original.
+        } else if is_dead_letter_reply(subject)
+            || MQTT_STATE.iter().any(|it| subject.starts_with(it))
+        {
+            // A stream's acknowledgement of a dead letter removes the original. An MQTT connection
+            // acts on its state with the rights of its own user.
             Some(Rule { publish: NO_CLIENT, reply: NO_CLIENT })
         } else if is_below(b"$JS.ACK.") || subject.starts_with(b"_R_.") {
             // These reply subjects mark a delivery, and a request of another account.
@@ -93,6 +99,10 @@ mod tests {
             ("$JS.DL.1.2", "--yyy", "--yyy"),
             ("$JS.DL.API.INFO", "yyyyy", "yyyyy"),
             ("$JS.ACK.S.c", "yyyyy", "--yyy"),
+            ("$MQTT.JSA.server.ML.1", "--yyy", "--yyy"),
+            ("$MQTT.qos2.in.id.1", "--yyy", "--yyy"),
+            ("$MQTT.out.pubrel.hash", "--yyy", "--yyy"),
+            ("$MQTT.rmsgs.a", "yyyyy", "yyyyy"),
             ("_R_.a", "yyyyy", "--yyy"),
         ] {
             let marks = |all: [bool; 5]| all.map(|may| if may { "y" } else { "-" }).concat();

@@ -16,6 +16,19 @@ fn ask(nats: &mut Wire, subject: &str, body: &Value) -> Value {
     serde_json::from_slice(&response).expect("JSON")
 }
 
+/// What [`leafnode`] needs in the configuration.
+const LEAFNODES: &str = r#"leafnodes { listen: "127.0.0.1:-1" }"#;
+
+/// A leafnode connection. Unlike a client, it may reply in the place of JetStream.
+fn leafnode(server: &Server) -> Wire {
+    let line = server.wait_for_log("Listening for leafnode");
+    let address = line.rsplit(' ').next().and_then(|it| it.parse().ok()).expect("an address");
+    let mut leaf = Wire::open(address);
+    leaf.send("CONNECT {\"headers\":true}\r\n");
+    leaf.sync();
+    leaf
+}
+
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
     for entry in fs::read_dir(from).expect("a directory") {
@@ -120,7 +133,7 @@ fn streams_of_applications_stand_beside() {
 
 #[test]
 fn records_that_make_no_sense_harm_nobody() {
-    let server = start("", "");
+    let server = start("", LEAFNODES);
     let mut first = Device::connect(&server, &Hello::clean("first"));
     first.publish("ok", 0, true, "ok");
     let mut nats = server.client("");
@@ -140,11 +153,12 @@ fn records_that_make_no_sense_harm_nobody() {
     let record = json!({"id": "poison", "cons": {"sub1": null}});
     assert_eq!(ask(&mut nats, &format!("$MQTT.sess.{hash}"), &record)["seq"], 2);
     let first_hash = nats_server::connections::mqtt::names::IdHash::of("first");
+    let mut leaf = leafnode(&server);
     for notice in ["{}", "null", "[]", "x"] {
         let subject = format!("$MQTT.JSA.other.SP.{first_hash}.x");
-        nats.send(format!("PUB {subject} {}\r\n{notice}\r\n", notice.len()));
+        leaf.send(format!("LMSG {subject} {}\r\n{notice}\r\n", notice.len()));
     }
-    nats.sync();
+    leaf.sync();
     let mut poisoned = Device::connect(&server, &Hello::new("poison"));
     assert_eq!(poisoned.subscribe(&[("a", 1)]), [1]);
     poisoned.leave();
@@ -182,7 +196,7 @@ fn retained_messages_may_come_from_elsewhere_and_go() {
 
 #[test]
 fn a_retained_message_is_not_acknowledged_if_its_stream_is_overloaded() {
-    let server = start("", "");
+    let server = start("", LEAFNODES);
     let mut device = Device::connect(&server, &Hello::clean("device"));
     device.publish("a", 1, true, "first");
     // The test answers in the place of the stream.
@@ -194,11 +208,12 @@ fn a_retained_message_is_not_acknowledged_if_its_stream_is_overloaded() {
     let (line, _) = nats.message();
     let reply = line.split(' ').nth(3).expect("a reply subject");
     let refusal = r#"{"error":{"code":429,"err_code":10167,"description":"too many requests"}}"#;
-    nats.send(format!("PUB {reply} {}\r\n{refusal}\r\n", refusal.len()));
+    let mut leaf = leafnode(&server);
+    leaf.send(format!("LMSG {reply} {}\r\n{refusal}\r\n", refusal.len()));
     device.expect_end();
 }
 
-/// Deletes one of MQTT's streams, so that the returned client can answer in its place.
+/// Deletes one of MQTT's streams, so that the returned client can listen in its place.
 fn without_stream(server: &Server, name: &str) -> Wire {
     let mut nats = server.client("");
     let subject = format!("$JS.API.STREAM.DELETE.$MQTT_{name}");
@@ -207,10 +222,10 @@ fn without_stream(server: &Server, name: &str) -> Wire {
 }
 
 /// Confirms the next message as a stream does, and returns its subject.
-fn confirm_next(nats: &mut Wire) -> String {
+fn confirm_next(nats: &mut Wire, leaf: &mut Wire) -> String {
     let (line, _) = nats.message();
     let words: Vec<&str> = line.split(' ').collect();
-    nats.send(format!("PUB {} 9\r\n{{\"seq\":1}}\r\n", words[3]));
+    leaf.send(format!("LMSG {} 9\r\n{{\"seq\":1}}\r\n", words[3]));
     words[1].to_owned()
 }
 
@@ -218,7 +233,8 @@ fn confirm_next(nats: &mut Wire) -> String {
 #[test]
 fn publishes_wait_in_order_until_their_stream_listens_again() {
     for (stream, flags) in [("msgs", 2), ("rmsgs", 3)] {
-        let server = start("js_api_timeout: 60s", "");
+        let server = start("js_api_timeout: 60s", LEAFNODES);
+        let mut leaf = leafnode(&server);
         let mut device = Device::connect(&server, &Hello::clean("device"));
         let mut nats = without_stream(&server, stream);
         nats.send("SUB a 1\r\n");
@@ -230,7 +246,7 @@ fn publishes_wait_in_order_until_their_stream_listens_again() {
 
         nats.send(format!("SUB $MQTT.{stream}.> 2\r\n"));
         for (id, topic) in [(1, "a"), (2, "b")] {
-            assert_eq!(confirm_next(&mut nats), format!("$MQTT.{stream}.{topic}"));
+            assert_eq!(confirm_next(&mut nats, &mut leaf), format!("$MQTT.{stream}.{topic}"));
             assert_eq!(device.expect(0x40), [0, id]);
         }
     }

@@ -565,7 +565,11 @@ impl Tenant {
         let header = header_block(&merged(valid, headers));
         self.enter(self.entry % 3);
         self.client.publish("t", "", &header, b"x");
-        for subject in ["$MQTT.msgs.t", "$MQTT.rmsgs.t", &format!("$MQTT.qos2.in.{id}.2")] {
+        // No client may stage a message.
+        let mut leaf = self.leaf();
+        leaf.publish(&format!("$MQTT.qos2.in.{id}.2"), "", &header, b"x");
+        leaf.flush();
+        for subject in ["$MQTT.msgs.t", "$MQTT.rmsgs.t"] {
             self.client.request(subject, &header, b"x");
         }
         exchange(&mut device, packet(0x62, &[0, 2]), 0x70);
