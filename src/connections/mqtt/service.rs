@@ -3,7 +3,7 @@
 //!
 //! A connection queues a [`Command`] without blocking, and is not read until a
 //! [`ReactorMessage::Mqtt`] brings the outcome. That bounds the queue to one command per
-//! connection.
+//! connection. Accounts take turns by the time that their commands and messages have used.
 
 use super::api::delete_message;
 use super::connection::Event;
@@ -23,13 +23,15 @@ use super::sessions::{
 use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
 use crate::base::identity::node_hash;
+use crate::base::logging;
+use crate::base::progress::Progress;
 use crate::base::tls::ServerTls;
 use crate::connections::reactors::Reactors;
 use crate::connections::worker::ReactorMessage;
 use crate::core::account::{Account, Mapped};
 use crate::core::delivery::Kind;
 use crate::core::internal::{
-    self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, Wake,
+    self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, TenantQueues, Wake,
 };
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
@@ -51,6 +53,11 @@ const FIRST_SEARCH_MS: u64 = 10_000;
 const MAX_SEARCH_INTERVAL_MS: u64 = 15 * 60 * 1000;
 /// The first search if a restart ends the consumers: a leafnode may publish before any client.
 const URGENT_SEARCH_MS: u64 = 100;
+
+/// How long the thread serves accounts before it looks for new messages, commands and timers.
+const TURN: Duration = Duration::from_millis(2);
+/// The messages that may wait for one account. One response may list 100,000 retained subjects.
+const MAX_QUEUED_BYTES: usize = 128 * 1024 * 1024;
 
 /// A task for the `mqtt` thread.
 enum Task {
@@ -96,6 +103,7 @@ pub struct MqttService {
     queues: Mutex<HashMap<u32, AccountQueues>>,
     /// The unconfirmed writes of retained messages, by account id.
     retained_writes: Mutex<HashMap<u32, Arc<RetainedWrites>>>,
+    progress: Progress,
 }
 
 fn consumers(o: &Options) -> ConsumerSettings {
@@ -140,6 +148,7 @@ impl MqttService {
             names: Mutex::default(),
             queues: Mutex::default(),
             retained_writes: Mutex::default(),
+            progress: Progress::new(Instant::now()),
         }))
     }
 
@@ -149,6 +158,11 @@ impl MqttService {
         let inbox = self.mail.inbox().clone();
         internal::spawn(server, "mqtt", inbox, move |context| Driver::new(service, context).run())?;
         Ok(())
+    }
+
+    /// Whether the thread has been at one piece of work for too long.
+    pub(crate) fn is_stuck(&self, now: Instant) -> bool {
+        self.progress.is_stuck(now)
     }
 
     /// The TLS configuration for new handshakes, if the port uses TLS.
@@ -299,6 +313,7 @@ struct Driver {
     service: Arc<MqttService>,
     context: Context,
     accounts: HashMap<u32, AccountEntry>,
+    inputs: TenantQueues<Input>,
     started: Instant,
     /// The start time in milliseconds since the epoch. The engines' clock advances monotonically
     /// from it.
@@ -320,6 +335,7 @@ impl Driver {
             service,
             context,
             accounts: HashMap::new(),
+            inputs: TenantQueues::new(MAX_QUEUED_BYTES),
             started: Instant::now(),
             from,
             search_at: from + first_search,
@@ -338,14 +354,19 @@ impl Driver {
                 .chain([self.search_at])
                 .min()
                 .map(|at| self.started + Duration::from_millis(at.saturating_sub(self.from)));
-            if self.context.wait(deadline) == Wake::Closed {
+            let before = Instant::now();
+            let turn = self.inputs.due_in(before).map(|wait| before + wait);
+            self.service.progress.idle();
+            if self.context.wait(turn.or(deadline)) == Wake::Closed && turn.is_none() {
                 return;
             }
 
+            let woken = Instant::now();
+            self.service.progress.begin(woken);
             let now = self.now();
             while let Some(batch) = self.context.next_batch() {
                 for message in batch.iter() {
-                    self.received(&message, now);
+                    self.received(&message, woken);
                 }
                 self.context.settle(batch);
             }
@@ -359,8 +380,7 @@ impl Driver {
                             if !std::mem::replace(&mut entry.has_had_client, true) {
                                 entry.update_replicas(&server);
                             }
-                            Input::Command(command).dispatch(&mut entry.sessions, now);
-                            self.carry_out(account.id);
+                            self.inputs.push_uncounted(account.id, Input::Command(command), woken);
                         }
                     }
                     Task::Review => self.review(now),
@@ -379,6 +399,7 @@ impl Driver {
                 }
             }
 
+            self.serve_accounts(now);
             if self.search_at <= now {
                 self.search_accounts(now);
             }
@@ -401,6 +422,24 @@ impl Driver {
                 // The shutdown may have gone on already.
                 let _ = idle.try_send(());
             }
+        }
+    }
+
+    /// Dispatches waiting inputs for one [`TURN`].
+    fn serve_accounts(&mut self, now: u64) {
+        let mut began = Instant::now();
+        let until = began + TURN;
+        while began < until
+            && let Some((id, input)) = self.inputs.pop(began)
+        {
+            if let Some(entry) = self.accounts.get_mut(&id) {
+                input.dispatch(&mut entry.sessions, now);
+            }
+            self.carry_out(id);
+
+            let ended = Instant::now();
+            self.inputs.charge(id, ended - began, 0, ended);
+            began = ended;
         }
     }
 
@@ -499,9 +538,10 @@ impl Driver {
         })
     }
 
-    fn received(&mut self, message: &Received<'_>, now: u64) {
+    /// Queues a message for the turn of the account in which it was delivered.
+    fn received(&mut self, message: &Received<'_>, now: Instant) {
         let Some(id) = message.account().map(|account| account.id) else { return };
-        let Some(entry) = self.accounts.get_mut(&id) else { return };
+        let Some(entry) = self.accounts.get(&id) else { return };
         let Received { subject, body, .. } = *message;
         let (replies, own) = (&entry.names.replies, &self.service.server_hash);
         let Some(kind) = MessageKind::of(replies, own, subject, body.len()) else { return };
@@ -509,8 +549,11 @@ impl Driver {
             self.service.retained_writes(&entry.account).confirm(subject);
         }
 
-        Input::Message(kind, body.into()).dispatch(&mut entry.sessions, now);
-        self.carry_out(id);
+        if !self.inputs.push(id, Input::Message(kind, body.into()), body.len(), now) {
+            let (log, name) = (&self.context.server().log, &entry.account.name);
+            let text = "Dropping replies to the MQTT sessions of account";
+            log.limited(logging::Level::Warn, now, format_args!("{text} {name:?}: too many wait"));
+        }
     }
 
     fn carry_out(&mut self, id: u32) {

@@ -25,6 +25,7 @@ mod inbox;
 mod link_shares;
 mod publisher;
 mod service;
+mod tenants;
 
 pub use batch::{Batch, Received};
 pub use client::{Client, Endpoint, Interest, Router, SubscribeOptions, Takes};
@@ -34,6 +35,7 @@ pub use inbox::{
 };
 pub use publisher::{Outgoing, Publisher};
 pub use service::{CommandQueue, Context, spawn, spawn_owner};
+pub(crate) use tenants::TenantQueues;
 
 #[cfg(test)]
 mod tests;

@@ -154,13 +154,18 @@ fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
 }
 
 /// The name of a thread that is stuck. The liveness probe leaves out the thread `system`, which may
-/// wait for a long reload.
+/// wait for a long reload, and `mqtt`, without which all other clients are served.
 fn stuck_thread(server: &ServerServices, options: &HealthzOptions, now: Instant) -> Option<String> {
     if let Some(index) = server.connections().reactors.stuck(now) {
         return Some(format!("reactor-{index}"));
     }
-    let is_stuck = server.system().is_some_and(|system| system.is_stuck(now));
-    (is_stuck && !options.js_enabled_only).then(|| "system".to_owned())
+    if options.js_enabled_only {
+        return None;
+    }
+    if server.connections().mqtt().is_some_and(|mqtt| mqtt.is_stuck(now)) {
+        return Some("mqtt".to_owned());
+    }
+    server.system().is_some_and(|system| system.is_stuck(now)).then(|| "system".to_owned())
 }
 
 fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), HealthFailure> {

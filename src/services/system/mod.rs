@@ -8,7 +8,6 @@
 //! * [`services`]: the replies, most of them the documents of [`crate::services::monitor`];
 //! * [`stats`]: the server's own statistics, and when they are sent;
 //! * [`status`]: requests for the document of the status page;
-//! * [`tenants`]: the turns that other accounts take on the thread;
 //! * [`thread`]: the thread that owns all of this;
 //! * [`tracing`]: protocol traces of the system client.
 //!
@@ -29,7 +28,6 @@ pub(crate) mod services;
 pub(crate) mod stats;
 mod status;
 mod subscribers;
-mod tenants;
 mod thread;
 mod tracing;
 mod user_info;

@@ -1,6 +1,6 @@
 //! The system account's thread: it publishes events in the order queued, responses in request
 //! order, and statistics when they are due. What it does for other accounts comes after that, in
-//! [turns](super::tenants).
+//! [turns](TenantQueues).
 
 use super::events::{
     ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, Ended,
@@ -13,7 +13,6 @@ use super::remote_servers::RemoteServers;
 use super::services::{self, Requester};
 use super::stats::{Schedule, StatszMessage};
 use super::status::StatusRequests;
-use super::tenants::TenantQueues;
 use super::tracing;
 use super::{Command, Profiled, System};
 use crate::base::identity::nuid::Nuid;
@@ -21,7 +20,7 @@ use crate::base::logging::Level;
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Origin};
 use crate::core::events::{Events, ServerInfo};
-use crate::core::internal::{Batch, Context, Interest, Outgoing, Received, Wake};
+use crate::core::internal::{Batch, Context, Interest, Outgoing, Received, TenantQueues, Wake};
 use crate::core::latency::{LatencyReport, PartialLatency};
 use crate::services::monitor::accstatz::AccountStat;
 use crate::services::profile::CpuProfile;
@@ -36,6 +35,8 @@ use std::time::{Duration, Instant};
 
 /// How long the thread works for other accounts before it looks at its inbox again.
 const TENANTS_TURN: Duration = Duration::from_millis(2);
+/// The requests and events that may wait for one account.
+const MAX_TENANT_BYTES: usize = 32 * 1024 * 1024;
 
 /// Work whose cost depends on the state of an account.
 enum TenantWork {
@@ -354,7 +355,7 @@ pub(super) fn run(
         others: RemoteServers::new(now),
         requests: OutgoingRequests::default(),
         status: StatusRequests::new(server.clone(), system.clone()),
-        tenants: TenantQueues::new(),
+        tenants: TenantQueues::new(MAX_TENANT_BYTES),
         sent_bytes: 0,
         leaving: false,
     };

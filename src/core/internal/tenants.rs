@@ -1,6 +1,5 @@
-//! The work that the system account's thread does for other accounts: their requests, and the
-//! events that are published in them. A tenant controls how much there is and what each piece
-//! costs.
+//! The work that one thread does for many accounts, as the threads `system` and `mqtt` do. A tenant
+//! controls how much there is and what each piece costs.
 //!
 //! Each account has a queue, and a debt: the time that its work has taken, and that its replies
 //! take at a fixed rate. The account whose debt ends first is served next, and one with more than
@@ -9,8 +8,6 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-/// What may wait for one account. The rest is dropped: pausing the inbox would stop all accounts.
-const MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;
 /// What a piece of work takes besides its texts.
 const ITEM_BYTES: usize = 1024;
 /// 8 MB of replies a second. They share the system account's route with RAFT.
@@ -20,11 +17,13 @@ const MAX_DEBT: Duration = Duration::from_secs(1);
 
 /// The waiting work of all accounts. The driver calls [`TenantQueues::pop`], does the work, and
 /// calls [`TenantQueues::charge`].
-pub(super) struct TenantQueues<T> {
+pub(crate) struct TenantQueues<T> {
     /// By the id of the account.
     tenants: HashMap<u32, Tenant<T>>,
     /// Invariant: has `debt_ends` and the id of exactly the accounts with work.
     order: BTreeSet<(Instant, u32)>,
+    /// What may wait for one account. The rest is dropped: pausing the inbox would stop all.
+    max_bytes: usize,
 }
 
 struct Tenant<T> {
@@ -35,12 +34,27 @@ struct Tenant<T> {
 }
 
 impl<T> TenantQueues<T> {
-    pub(super) fn new() -> Self {
-        TenantQueues { tenants: HashMap::new(), order: BTreeSet::new() }
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        TenantQueues { tenants: HashMap::new(), order: BTreeSet::new(), max_bytes }
     }
 
     /// Queues work that holds `bytes` of texts. Returns whether the account had room for it.
-    pub(super) fn push(&mut self, account: u32, work: T, bytes: usize, now: Instant) -> bool {
+    pub(crate) fn push(&mut self, account: u32, work: T, bytes: usize, now: Instant) -> bool {
+        let bytes = bytes + ITEM_BYTES;
+        let queued = self.tenants.get(&account).map_or(0, |tenant| tenant.queued_bytes);
+        let has_room = queued + bytes <= self.max_bytes;
+        if has_room {
+            self.enqueue(account, work, bytes, now);
+        }
+        has_room
+    }
+
+    /// Queues work that must not be dropped. It takes no room, so the caller must bound it.
+    pub(crate) fn push_uncounted(&mut self, account: u32, work: T, now: Instant) {
+        self.enqueue(account, work, 0, now);
+    }
+
+    fn enqueue(&mut self, account: u32, work: T, bytes: usize, now: Instant) {
         if self.tenants.len() == self.tenants.capacity() {
             self.tenants.retain(|_, tenant| !tenant.queue.is_empty() || tenant.debt_ends > now);
             // Room for as many again keeps this scan rare.
@@ -48,25 +62,19 @@ impl<T> TenantQueues<T> {
         }
         let new = || Tenant { queue: VecDeque::new(), queued_bytes: 0, debt_ends: now };
         let tenant = self.tenants.entry(account).or_insert_with(new);
-        let bytes = bytes + ITEM_BYTES;
-        if tenant.queued_bytes + bytes > MAX_QUEUED_BYTES {
-            return false;
-        }
-
         tenant.queued_bytes += bytes;
         tenant.queue.push_back((work, bytes));
         self.order.insert((tenant.debt_ends, account));
-        true
     }
 
     /// How long after `now` work is due; `None` if there is none.
-    pub(super) fn due_in(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn due_in(&self, now: Instant) -> Option<Duration> {
         let (debt_ends, _) = self.order.first()?;
         Some(debt_ends.saturating_duration_since(now + MAX_DEBT))
     }
 
     /// Takes the next work that is due, with the id of its account.
-    pub(super) fn pop(&mut self, now: Instant) -> Option<(u32, T)> {
+    pub(crate) fn pop(&mut self, now: Instant) -> Option<(u32, T)> {
         if !self.due_in(now)?.is_zero() {
             return None;
         }
@@ -82,7 +90,7 @@ impl<T> TenantQueues<T> {
     }
 
     /// Adds work that has ended at `now` to the debt of its account.
-    pub(super) fn charge(&mut self, account: u32, took: Duration, sent_bytes: u64, now: Instant) {
+    pub(crate) fn charge(&mut self, account: u32, took: Duration, sent_bytes: u64, now: Instant) {
         let Some(tenant) = self.tenants.get_mut(&account) else { return };
         let has_work = self.order.remove(&(tenant.debt_ends, account));
         let sending = Duration::from_nanos(sent_bytes.saturating_mul(NANOS_PER_BYTE));
@@ -98,9 +106,19 @@ impl<T> TenantQueues<T> {
 mod tests {
     use super::*;
 
+    const MAX_QUEUED_BYTES: usize = 1024 * 1024;
+
+    #[test]
+    fn uncounted_work_keeps_its_place_in_a_full_queue() {
+        let (mut queues, now) = (TenantQueues::new(ITEM_BYTES), Instant::now());
+        assert!(queues.push(1, "reply", 0, now) && !queues.push(1, "dropped", 0, now));
+        queues.push_uncounted(1, "command", now);
+        assert_eq!([queues.pop(now), queues.pop(now)], [Some((1, "reply")), Some((1, "command"))]);
+    }
+
     #[test]
     fn an_account_waits_for_one_request_of_a_flood_and_keeps_its_room() {
-        let (mut queues, now) = (TenantQueues::new(), Instant::now());
+        let (mut queues, now) = (TenantQueues::new(MAX_QUEUED_BYTES), Instant::now());
         let bytes = MAX_QUEUED_BYTES / 8 - ITEM_BYTES;
         assert_eq!((0..100).filter(|number| queues.push(1, *number, bytes, now)).count(), 8);
         assert!(queues.push(2, 0, bytes, now));
@@ -114,7 +132,7 @@ mod tests {
 
     #[test]
     fn large_replies_delay_only_their_own_account() {
-        let (mut queues, now) = (TenantQueues::new(), Instant::now());
+        let (mut queues, now) = (TenantQueues::new(MAX_QUEUED_BYTES), Instant::now());
         queues.push(1, "large", 0, now);
         assert_eq!(queues.pop(now), Some((1, "large")));
         queues.charge(1, Duration::ZERO, 24_000_000, now);
