@@ -29,6 +29,7 @@ use jetstream::store::source_positions::SourcePosition;
 use jetstream::stream::config::ConfigContext;
 use jetstream::stream::{BatchPosition, ReplicatedMessage, StoreRules, Verdict};
 use jetstream::util::time::{DateTime, Timestamp};
+use nats_server::connections::mqtt::names::IdHash;
 use nats_server::connections::mqtt::record::Record;
 use nats_server::connections::mqtt::retained::{NewRetained, Retained};
 use parser::mqtt::QoS;
@@ -363,8 +364,9 @@ proptest! {
                 "options": { &filter: { "no_local": flag, "identifier": number } },
             },
         });
-        if let Ok(record) = Record::decode(json.to_string().as_bytes()) {
-            prop_assert_eq!(Record::decode(&record.encode()), Ok(record));
+        let session = IdHash::of("id");
+        if let Ok(record) = Record::decode(json.to_string().as_bytes(), session) {
+            prop_assert_eq!(Record::decode(&record.encode(), session), Ok(record));
         }
     }
 

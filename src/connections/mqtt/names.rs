@@ -54,6 +54,12 @@ impl IdHash {
         bytes.iter().all(u8::is_ascii_alphanumeric).then_some(IdHash(bytes))
     }
 
+    /// The unique id in the name of a consumer, if that is one of the session's own subscriptions.
+    pub(super) fn consumer_id(self, name: &str) -> Option<&str> {
+        let (session, id) = name.split_once('_')?;
+        (session.as_bytes() == self.as_bytes()).then_some(id)
+    }
+
     /// The subject of a session's PUBREL packets in [`RELEASES`].
     pub fn release_subject(self) -> String {
         format!("{RELEASE_PREFIX}{self}")
@@ -103,6 +109,11 @@ pub fn staging_prefix(client_id: &str) -> String {
 pub fn level_above(filter: &str) -> Option<(String, &str)> {
     let above = parser::mqtt::topic::level_above(filter)?;
     Some((format!("{above} fwc"), above))
+}
+
+/// The subject of the subscription with this sid; see [`level_above`].
+pub(super) fn subject_of_sid(sid: &str) -> &str {
+    sid.strip_suffix(" fwc").unwrap_or(sid)
 }
 
 /// Whether a filter must not match subjects that begin with `$`: it begins with a wildcard.

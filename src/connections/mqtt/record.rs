@@ -2,8 +2,12 @@
 //!
 //! A Go server can read and rewrite the record. MQTT 5 state has a field of its own, which
 //! such a server drops; it does not serve MQTT 5 clients.
+//!
+//! Any client that may publish to `$MQTT.sess.>` can write a record, and the server acts on it with
+//! its own rights. Invariant: a decoded record names only consumers of its own session, with the
+//! configurations that a SUBSCRIBE gives them.
 
-use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, level_above};
+use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, PREFIX, level_above, subject_of_sid};
 use crate::base::format::is_default;
 use jetstream::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use parser::compat::json_write;
@@ -13,6 +17,19 @@ use std::collections::BTreeMap;
 
 /// The beginning of the names of shared subscriptions' consumers.
 pub(super) const SHARED_CONSUMER_PREFIX: &str = "share_";
+
+/// The consumers of one session. A filter that ends in `/#` has two.
+pub(super) const MAX_CONSUMERS: usize = 1_024;
+/// The consumers that a loaded record may name. A Go server grants more than [`MAX_CONSUMERS`] if
+/// `max_ack_pending` is below 64.
+const MAX_LOADED_CONSUMERS: usize = 4 * MAX_CONSUMERS;
+/// The filters that a session's record may hold. Every change loads and stores the whole record, on
+/// the one thread that serves the sessions of all accounts.
+pub(super) const MAX_FILTER_BYTES: usize = 1 << 20;
+/// What a filter counts besides its text.
+pub(super) const FILTER_OVERHEAD_BYTES: usize = 32;
+/// The length of the unique ids in the name and the deliver subject of a consumer.
+pub(super) const UNIQUE_ID_LEN: usize = 22;
 
 /// Whether a JetStream ack subject belongs to the consumer of a shared subscription.
 pub fn is_shared_ack(ack: &[u8]) -> bool {
@@ -142,6 +159,16 @@ pub struct ConsumerSettings {
 }
 
 impl ConsumerSettings {
+    /// The settings that a consumer of a record was created with.
+    fn of(stored: &ConsumerConfig) -> ConsumerSettings {
+        ConsumerSettings {
+            ack_wait: stored.ack_wait,
+            max_ack_pending: u16::try_from(stored.max_ack_pending).unwrap_or(u16::MAX),
+            memory: stored.mem_storage,
+            inactive_threshold: stored.inactive_threshold,
+        }
+    }
+
     fn config(&self, durable: String, deliver_to: String, filter: String) -> ConsumerConfig {
         ConsumerConfig {
             durable_name: durable,
@@ -186,31 +213,95 @@ impl ConsumerSettings {
     }
 }
 
+/// Builds the consumer of the subscription `sid` anew from its unique ids and its settings. Returns
+/// `None` if no server would have given a consumer of this session these names.
+fn rebuild(session: IdHash, sid: &str, stored: &ConsumerConfig) -> Option<ConsumerConfig> {
+    let ids = [
+        session.consumer_id(&stored.durable_name)?,
+        stored.deliver_subject.strip_prefix(DELIVERY_PREFIX)?,
+    ];
+    let is_id = |id: &str| {
+        (1..=UNIQUE_ID_LEN).contains(&id.len()) && id.bytes().all(|it| it.is_ascii_alphanumeric())
+    };
+    let filter = subject_of_sid(sid);
+    if !ids.into_iter().all(is_id) || !has_no_separator(filter.as_bytes()) || is_internal(filter) {
+        return None;
+    }
+
+    let config = ConsumerSettings::of(stored).messages(session, ids.map(str::to_owned), filter);
+    Some(ConsumerConfig { num_replicas: stored.num_replicas, ..config })
+}
+
+/// Whether a filter names subjects of MQTT itself, to which no device may subscribe.
+pub(super) fn is_internal(filter: &str) -> bool {
+    filter.starts_with(PREFIX)
+}
+
 impl Record {
-    /// Reads a stored record.
+    /// Reads the record that is stored under the subject of `session`.
     ///
     /// # Errors
-    /// Returns a message for the log if the record is invalid.
-    pub fn decode(json: &[u8]) -> Result<Record, String> {
+    /// Returns a message for the log if the record is invalid, or larger than a session may be.
+    pub fn decode(json: &[u8], session: IdHash) -> Result<Record, String> {
+        let mut record = Record::parse(json)?;
+        record.check()?;
+
+        record.subs.values_mut().for_each(|qos| *qos = (*qos).min(2));
+        record.subs.retain(|filter, _| !is_internal(filter));
+        let Mqtt5 { shared, options, .. } = &mut record.mqtt5;
+        shared.retain(|key, _| key.split_once(' ').is_some_and(|(_, it)| !is_internal(it)));
+        options.retain(|key, _| record.subs.contains_key(key) || shared.contains_key(key));
+
+        for (sid, stored) in std::mem::take(&mut record.cons) {
+            if let Some(config) = rebuild(session, &sid, &stored) {
+                record.cons.insert(sid, config);
+            }
+        }
+        if let Some(stored) = record.pubrel.take() {
+            let config = ConsumerSettings::of(&stored).releases(session);
+            record.pubrel = Some(ConsumerConfig { num_replicas: stored.num_replicas, ..config });
+        }
+        Ok(record)
+    }
+
+    /// The session that a record claims to be of.
+    pub(super) fn session_of(json: &[u8]) -> Result<IdHash, String> {
+        Record::parse(json).map(|record| IdHash::of(&record.id))
+    }
+
+    fn parse(json: &[u8]) -> Result<Record, String> {
         if json.trim_ascii_start().starts_with(b"[") {
             return Err("record is no object".to_owned());
         }
         let record: Option<Record> =
             serde_json::from_slice(json).map_err(|error| error.to_string())?;
-        let mut record = record.unwrap_or_default();
-        record.subs.values_mut().for_each(|qos| *qos = (*qos).min(2));
+        Ok(record.unwrap_or_default())
+    }
 
-        // Any client that may publish to `$MQTT.sess.>` can write a record. A filter that is only
-        // too long may be a Go server's, and works without leaving this server.
+    fn check(&self) -> Result<(), String> {
+        if self.filter_bytes() > MAX_FILTER_BYTES {
+            return Err(format!("the session's filters exceed {MAX_FILTER_BYTES} bytes"));
+        }
+        let with_consumers = self.mqtt5.shared.values().filter(|qos| **qos > 0).count();
+        if self.cons.len() > MAX_LOADED_CONSUMERS || with_consumers > MAX_CONSUMERS {
+            return Err("the session has too many consumers".to_owned());
+        }
+
+        // A filter that is only too long may be a Go server's, and works without leaving this
+        // server.
         let shared =
-            record.mqtt5.shared_subscriptions().flat_map(|(group, filter, _)| [group, filter]);
-        let consumers = record.cons.values().chain(&record.pubrel);
-        let consumers = consumers.flat_map(|it| [&*it.durable_name, &*it.deliver_subject]);
-        let names = record.subs.keys().map(String::as_str).chain(shared).chain(consumers);
+            self.mqtt5.shared_subscriptions().flat_map(|(group, filter, _)| [group, filter]);
+        let names = self.subs.keys().map(String::as_str).chain(shared);
         if !names.map(str::as_bytes).all(has_no_separator) {
             return Err("a subject contains white space".to_owned());
         }
-        Ok(record)
+        Ok(())
+    }
+
+    /// What the filters count against [`MAX_FILTER_BYTES`].
+    pub(super) fn filter_bytes(&self) -> usize {
+        let keys = self.subs.keys().chain(self.mqtt5.shared.keys());
+        keys.map(|key| key.len() + FILTER_OVERHEAD_BYTES).sum()
     }
 
     /// The bytes to be stored.
@@ -223,6 +314,7 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
 
     const SETTINGS: ConsumerSettings = ConsumerSettings {
         ack_wait: 30_000_000_000,
@@ -249,18 +341,18 @@ mod tests {
              \"max_ack_pending\":1024,\"deliver_subject\":\"$MQTT.sub.S\",\"num_replicas\":0}}}}}}"
         );
         assert_eq!(String::from_utf8(record.encode()).unwrap(), expected);
-        assert_eq!(Record::decode(expected.as_bytes()).unwrap(), record);
+        assert_eq!(Record::decode(expected.as_bytes(), hash).unwrap(), record);
         record.pubrel = Some(SETTINGS.releases(hash));
         assert_eq!(
             record.cons.values().chain(&record.pubrel).map(|c| c.max_ack_pending).sum::<i64>(),
             2048
         );
-        assert_eq!(Record::decode(&record.encode()).unwrap(), record);
+        assert_eq!(Record::decode(&record.encode(), hash).unwrap(), record);
     }
 
     #[test]
     fn odd_records_are_read_or_refused() {
-        let read = |json: &str| Record::decode(json.as_bytes());
+        let read = |json: &str| Record::decode(json.as_bytes(), IdHash::of("a"));
         assert_eq!(read("null").unwrap(), Record::default());
         let record = read(r#"{"id":"a","subs":{"x":9},"cons":{"x":null},"pubrel":null,"new":1}"#);
         let record = record.unwrap();
@@ -270,6 +362,56 @@ mod tests {
             ["", "[]", "{", r#"{"subs":5}"#, r#"{"subs":{"a\r\nb":0}}"#, r#"{"cons":{"a":1}}"#]
         {
             assert!(read(bad).is_err(), "{bad}");
+        }
+    }
+
+    /// The server created and deleted whatever consumer a record described.
+    #[test]
+    fn a_forged_record_has_only_what_a_subscribe_could_have_stored() {
+        let hash = IdHash::of("sub");
+        let genuine = SETTINGS.messages(hash, ["D", "S"].map(str::to_owned), "ok");
+        for (field, value, is_kept) in [
+            ("filter_subject", json!("$MQTT.msgs.>"), true),
+            ("filter_subjects", json!(["$MQTT.msgs.secret"]), true),
+            ("deliver_policy", json!("all"), true),
+            ("metadata", json!({"dead_letter_subject": "secret"}), true),
+            ("durable_name", json!(format!("{}_D", IdHash::of("other"))), false),
+            ("durable_name", json!(format!("{hash}_D.x")), false),
+            ("deliver_subject", json!("$MQTT.sub.>"), false),
+            ("deliver_subject", json!("$MQTT.sub.share_abc"), false),
+            ("deliver_subject", json!(format!("$MQTT.sub.{}", "x".repeat(23))), false),
+            ("deliver_subject", json!("secret"), false),
+        ] {
+            let mut forged = json!(genuine);
+            forged[field] = value;
+            let stored = json!({
+                "subs": {"$MQTT.>": 0}, "cons": {"ok": forged}, "pubrel": forged,
+                "mqtt5": {"shared": {"g $MQTT.>": 0}, "options": {"none": {}}},
+            });
+            let expected = Record {
+                cons: is_kept.then(|| ("ok".to_owned(), genuine.clone())).into_iter().collect(),
+                pubrel: Some(SETTINGS.releases(hash)),
+                ..Record::default()
+            };
+            assert_eq!(Record::decode(stored.to_string().as_bytes(), hash), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn a_loaded_record_has_the_limits_of_a_session() {
+        let many = |count: usize, prefix: &str, value: Value| {
+            Value::Object((0..count).map(|n| (format!("{prefix}{n}"), value.clone())).collect())
+        };
+        for excess in [0, 1] {
+            let long = "x".repeat(MAX_FILTER_BYTES - FILTER_OVERHEAD_BYTES - 1 + excess);
+            for stored in [
+                json!({"subs": many(1, &long, json!(0))}),
+                json!({"cons": many(MAX_LOADED_CONSUMERS + excess, "", json!({}))}),
+                json!({"mqtt5": {"shared": many(MAX_CONSUMERS + excess, "g ", json!(1))}}),
+            ] {
+                let record = Record::decode(stored.to_string().as_bytes(), IdHash::of("sub"));
+                assert_eq!(record.is_ok(), excess == 0);
+            }
         }
     }
 }

@@ -8,8 +8,7 @@
 use super::connection::{Connection, TIMER_RETAINED, TIMER_WRITES, type_of};
 use super::names::{begins_with_wildcard, level_above};
 use super::receiver::{Filter, Receiver, put_retained};
-use super::record::StoredOptions;
-use super::record::subscription_key;
+use super::record::{StoredOptions, is_internal, subscription_key};
 use super::retained::Retained;
 use super::retained_writes::WriteId;
 use super::sessions::{
@@ -18,6 +17,7 @@ use super::sessions::{
 use super::trace;
 use crate::connections::client::SubscribeError;
 use crate::core::subscription::{Destination, Subscription};
+use ::sublist::Subscription as _;
 use ::sublist::subject::MAX_SUBJECT_BYTES;
 use ahash::RandomState;
 use eventloop::{HOLD_ABOVE_BYTES, Io};
@@ -190,7 +190,7 @@ impl Connection {
 
             // An operator may keep consumers from delivering to a user.
             let undeliverable = qos > QoS::AtMostOnce && self.client.is_denied(ANY_DELIVERY);
-            if parsed.subject.starts_with(super::names::PREFIX) || undeliverable {
+            if is_internal(&parsed.subject) || undeliverable {
                 codes.push(refusal(Reason::NotAuthorized));
                 continue;
             }
@@ -296,7 +296,12 @@ impl Connection {
         };
         let parts = parsed.parts();
         let existing = parts.first().and_then(|(sid, _)| self.live(sid));
-        if let Some((_, filter)) = existing {
+        if let Some((sub, filter)) = existing {
+            // In a forged record, a forbidden filter can have the sid of a permitted one.
+            if sub.subject() != parsed.subject.as_bytes() {
+                let text = format!("Invalid Subject {}", quote(&parsed.subject));
+                return Err(SubscribeError::Failed(text));
+            }
             return Ok((filter, false));
         }
 

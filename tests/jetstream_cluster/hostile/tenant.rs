@@ -538,9 +538,12 @@ impl Tenant {
     pub fn forge_session(&mut self, input: &Value) {
         let (id, filter) = (format!("d{}", self.case), text(&input["filter"]));
         let shared = format!("{} {}", text(&input["group"]), text(&input["shared_filter"]));
+        // The server ignores a consumer that is not named after its session.
+        let name = format!("{}_{}", name_hash(&id, 8), text(&input["consumer"]["durable_name"]));
+        let consumer = merged(input["consumer"].clone(), &json!({ "durable_name": name }));
         let record = json!({
             "origin": input["origin"], "id": id, "subs": { &filter: input["qos"] },
-            "cons": { &filter: input["consumer"] }, "pubrel": input["consumer"],
+            "cons": { &filter: consumer }, "pubrel": consumer,
             "mqtt5": {
                 "expiry": input["expiry"], "expires_at": input["expires_at"],
                 "options": { &filter: { "identifier": input["identifier"] } }, "shared": { shared: 1 },

@@ -3,10 +3,9 @@
 //! All consumers share the connection's one window, so packet ids do not limit their number. The
 //! budget limits the session's record, and the pending messages that JetStream tracks for it.
 
+use crate::connections::mqtt::record::MAX_CONSUMERS;
 use jetstream::config::ConsumerConfig;
 
-/// The consumers of one session. A filter that ends in `/#` has two.
-pub(super) const MAX_CONSUMERS: usize = 1_024;
 /// The sum of `max_ack_pending` up to which consumers get what is configured. The Go server refuses
 /// more.
 const FULL_ACK_PENDING: u16 = u16::MAX;
@@ -23,7 +22,6 @@ impl ConsumerBudget {
     /// The budget of a session that has these consumers.
     pub(super) fn beside<'a>(existing: impl Iterator<Item = &'a ConsumerConfig>) -> ConsumerBudget {
         let mut budget = ConsumerBudget { consumers: MAX_CONSUMERS, ack_pending: FULL_ACK_PENDING };
-        // The account's clients can write any number into a record.
         existing.for_each(|it| budget.spend(u16::try_from(it.max_ack_pending).unwrap_or(u16::MAX)));
         budget
     }

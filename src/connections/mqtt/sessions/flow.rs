@@ -15,15 +15,12 @@ use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{
     MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED, level_above, staging_prefix,
 };
-use crate::connections::mqtt::record::{ConsumerSettings, Mqtt5, Record, subscription_key};
+use crate::connections::mqtt::record::{
+    ConsumerSettings, FILTER_OVERHEAD_BYTES, MAX_FILTER_BYTES, Mqtt5, Record, subscription_key,
+};
 use jetstream::config::DeliverPolicy;
 use jetstream::util::time::DateTime;
 
-/// The filters that a session's record may hold. Every change loads and stores the whole record, on
-/// the one thread that serves the sessions of all accounts.
-const MAX_FILTER_BYTES: usize = 1 << 20;
-/// What a filter counts besides its text.
-const FILTER_OVERHEAD_BYTES: usize = 32;
 /// How often a CONNECT starts again because the record changed under it, as it does when the server
 /// of the previous connection stores the session's expiry or ends it.
 const MAX_CONFLICTS: u8 = 8;
@@ -267,7 +264,7 @@ impl Flow {
             return self.fail("loading session record: invalid answer".to_owned());
         };
         self.sequence = message.seq;
-        match Record::decode(&message.payload()) {
+        match Record::decode(&message.payload(), self.hash) {
             Ok(record) => self.record = Some(record),
             Err(error) => {
                 let at = message.seq;
@@ -486,9 +483,12 @@ impl Flow {
             let request = api::delete_consumer(RELEASES, &consumer.durable_name);
             self.ask(context, Purpose::Remove, request);
         }
-        // A packet id of the new session must not find the message of an old one.
-        let staged = format!("{}*", staging_prefix(&record.id));
-        self.ask(context, Purpose::Remove, api::purge(STAGED, &staged));
+        // A packet id of the new session must not find the message of an old one. A forged record
+        // may have the client id of another session.
+        if IdHash::of(&record.id) == self.hash {
+            let staged = format!("{}*", staging_prefix(&record.id));
+            self.ask(context, Purpose::Remove, api::purge(STAGED, &staged));
+        }
     }
 
     fn save(&mut self, context: &mut SessionContext) {
@@ -628,7 +628,7 @@ impl Flow {
         let mut budget =
             ConsumerBudget::beside(record.cons.values().chain(&record.pubrel).chain(&shared));
         let size = |key: &String| key.len() + FILTER_OVERHEAD_BYTES;
-        let mut bytes: usize = record.subs.keys().chain(record.mqtt5.shared.keys()).map(size).sum();
+        let mut bytes = record.filter_bytes();
 
         for (at, wanted) in filters.iter().enumerate() {
             let refuse = |flow: &mut Flow, text: String| {

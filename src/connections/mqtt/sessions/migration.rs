@@ -99,10 +99,9 @@ impl MigrationStep {
             }
             MigrationStep::Load(stream) => {
                 let message = response.message.unwrap_or_default();
-                let record = Record::decode(&message.payload()).map_err(|error| {
+                let hash = Record::session_of(&message.payload()).map_err(|error| {
                     format!("unmarshal of session record in stream {stream:?}: {error}")
                 })?;
-                let hash = IdHash::of(&record.id);
                 vec![MigrationStep::Store(stream, hash, message.payload())]
             }
             MigrationStep::Store(stream, ..) => vec![MigrationStep::Remove(stream)],

@@ -249,7 +249,9 @@ impl Sessions {
         let hash = token.and_then(|token| IdHash::parse(token.as_bytes()));
         findings.owners.has_foreign |= hash.is_none();
 
-        let Ok(record) = Record::decode(&message.payload()) else { return };
+        // Of the record of another domain, only the shared subscriptions count.
+        let session = hash.unwrap_or_else(|| IdHash::of(""));
+        let Ok(record) = Record::decode(&message.payload(), session) else { return };
         let is_expired = record.mqtt5.is_expired(self.context.now);
         let shared = shared_consumers(&record, settings.consumers);
         let may_have_lost = findings.is_first

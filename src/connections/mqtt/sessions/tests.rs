@@ -1,6 +1,7 @@
 //! Sessions beside a model of JetStream that has the streams, and nothing else.
 
 use super::*;
+use crate::connections::mqtt::record::MAX_CONSUMERS;
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -557,7 +558,7 @@ fn subscriptions_are_refused_one_by_one() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     // Shared subscriptions count too, and leave room for three consumers.
-    let filters = (3..budget::MAX_CONSUMERS).map(|n| RequestedFilter {
+    let filters = (3..MAX_CONSUMERS).map(|n| RequestedFilter {
         filter: n.to_string(),
         qos: 1,
         options: StoredOptions::default(),
@@ -1186,4 +1187,45 @@ fn a_sweep_reads_one_message_at_a_time_and_waits_for_its_jobs() {
     }
     world.run();
     assert_eq!(world.streams.messages["$MQTT_sess"].len(), 1);
+}
+
+/// Every job that loads a record once passed its consumers and its client id on to JetStream.
+#[test]
+fn no_job_acts_on_what_is_forged_in_a_record() {
+    let hash = IdHash::of("sub");
+    let name = format!("{hash}_D");
+    let consumer = |name: &str| {
+        json!({
+            "durable_name": name, "deliver_subject": "$MQTT.sub.S", "mem_storage": true,
+            "filter_subject": "forged", "metadata": {"dead_letter_subject": "forged"},
+        })
+    };
+    for job in ["resume", "subscribe", "restore", "unsubscribe", "clean", "expire"] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        if !job.ends_with("subscribe") {
+            world.leave(1, "sub", Leave::default());
+        }
+        let mut record = json!({
+            "id": "sub", "subs": {"a": 2, "b": 1}, "pubrel": consumer("forged"),
+            "cons": {"a": consumer(&name), "b": consumer("forged")},
+        });
+        if job == "expire" {
+            record["id"] = json!("another");
+            record["mqtt5"] = json!({"expires_at": 1});
+        }
+        world.streams.store(&format!("$MQTT.sess.{hash}"), b"", record.to_string().as_bytes());
+
+        match job {
+            "resume" | "clean" => world.connect(2, "sub", job == "clean"),
+            "subscribe" => world.subscribe(1, "sub", &[("a", 2), ("b", 1)]),
+            "unsubscribe" => {
+                world.command(1, "sub", Work::Unsubscribe(vec!["a".into(), "b".into()]))
+            }
+            _ => _ = world.replace_server(settings()),
+        }
+        let done = json!([world.streams.requested, world.streams.consumers]).to_string();
+        assert!(done.contains(&name) && !done.contains("forged"), "{job}: {done}");
+        assert_eq!(done.contains("STREAM.PURGE"), job == "clean", "{job}");
+    }
 }

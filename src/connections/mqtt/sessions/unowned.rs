@@ -7,7 +7,7 @@
 use super::{ApiResponse, Failure, IdHash, Settings};
 use crate::connections::mqtt::api::{self, Request, code};
 use crate::connections::mqtt::names::{MESSAGES, PREFIX, RELEASES};
-use crate::connections::mqtt::record::{Record, SHARED_CONSUMER_PREFIX};
+use crate::connections::mqtt::record::{Record, SHARED_CONSUMER_PREFIX, UNIQUE_ID_LEN};
 use jetstream::config::ConsumerConfig;
 use parser::line::has_no_separator;
 use std::collections::{BTreeSet, VecDeque};
@@ -20,8 +20,6 @@ const ABANDONED_THRESHOLD: i64 = 3_600_000_000_000;
 const MAX_SUSPECTS: usize = 16_384;
 /// After so many failed requests, the rest is left for the next sweep.
 const MAX_FAILURES: u8 = 8;
-/// The length of the random part of a consumer's name.
-const RANDOM_LEN: usize = 22;
 
 /// What the records of all sessions have shown.
 #[derive(Default)]
@@ -140,7 +138,7 @@ impl ConsumerSweep {
     fn session_of(&self, name: &str) -> Option<IdHash> {
         let (first, last) = name.rsplit_once('_')?;
         if self.stream == MESSAGES {
-            IdHash::parse(first.as_bytes()).filter(|_| last.len() == RANDOM_LEN)
+            IdHash::parse(first.as_bytes()).filter(|_| last.len() == UNIQUE_ID_LEN)
         } else {
             IdHash::parse(last.as_bytes()).filter(|hash| hash.release_consumer() == name)
         }
@@ -154,7 +152,7 @@ impl ConsumerSweep {
             Err(failure) if failure.is(code::NO_MESSAGE) => {}
             // A PUBREL consumer stays with any record: the next SUBSCRIBE may reuse it.
             Ok(Some(message)) if self.stream == MESSAGES => {
-                let Ok(record) = Record::decode(&message.payload()) else { return };
+                let Ok(record) = Record::decode(&message.payload(), hash) else { return };
                 for consumer in record.cons.values() {
                     unowned.remove(&consumer.durable_name);
                 }
