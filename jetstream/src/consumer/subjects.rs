@@ -214,17 +214,29 @@ impl AckInfo {
     }
 }
 
+/// The names of the stream and the consumer in an ack subject of either version.
+pub fn acked_names(subject: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut tokens = ack_tokens(subject, 0)?;
+    Some((tokens.next()?, tokens.next()?))
+}
+
 /// The numbers of an ack subject, in the order of [`AckInfo`]. Each is parsed when it is asked for.
 pub(super) fn ack_numbers(subject: &[u8]) -> Option<impl Iterator<Item = u64>> {
+    Some(ack_tokens(subject, 2)?.map(number))
+}
+
+/// The tokens of an ack subject from the name of the stream on, without the first `skipped`.
+#[inline]
+fn ack_tokens(subject: &[u8], skipped: usize) -> Option<impl Iterator<Item = &[u8]>> {
     let count = memchr::memchr_iter(b'.', subject).count() + 1;
     let names = subject.strip_prefix(ACK_PREFIX.as_bytes())?;
-    // The names of stream and consumer, in version 2 also domain and account.
-    let skipped = match count {
-        V1_TOKENS => 2,
-        V2_TOKENS.. => 4,
+    // Version 2 begins with domain and account.
+    let before_stream = match count {
+        V1_TOKENS => 0,
+        V2_TOKENS.. => 2,
         _ => return None,
     };
-    Some(names.split(|byte| *byte == b'.').skip(skipped).map(number))
+    Some(names.split(|byte| *byte == b'.').skip(before_stream + skipped))
 }
 
 /// Appends a number. Every delivery has five, so this writes eight digits at a time.

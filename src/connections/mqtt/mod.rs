@@ -8,6 +8,7 @@
 //! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the Go server;
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
 //! * [`replies`]: the signed subjects on which JetStream replies;
+//! * [`source`]: which deliveries of JetStream a session takes;
 //! * [`sparkplug`]: births and deaths of Sparkplug B.
 
 pub(crate) mod api;
@@ -28,6 +29,7 @@ mod retained_writes;
 pub(crate) mod service;
 pub(crate) mod session;
 pub mod sessions;
+mod source;
 pub(crate) mod sparkplug;
 mod subscribe;
 mod trace;

@@ -6,11 +6,12 @@
 use super::connection::Event;
 use super::deliveries::{DeliveryId, Offer, QueuedPublish};
 use super::message::{self, Published};
-use super::names::{MESSAGES, MESSAGES_PREFIX};
+use super::names::MESSAGES_PREFIX;
 use super::replies::Replies;
 use super::retained::Retained;
 use super::retained_writes::RetainedWrites;
 use super::session::Session;
+use super::source::{Source, is_own_pubrel, own_delivery};
 use super::sparkplug::{self, Certificate};
 use crate::connections::worker;
 use crate::core::account::Account;
@@ -21,7 +22,6 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use bytes::Bytes;
 use eventloop::Stager;
-use jetstream::consumer::subjects::AckInfo;
 use parser::mqtt::encode::{self, PublishHead, put_properties};
 use parser::mqtt::topic::from_subject;
 use parser::mqtt::{PacketId, Property, QoS, Version, packet_type};
@@ -32,8 +32,6 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
-/// Longer than the ack subject of any session's consumer.
-const MAX_ACK_BYTES: usize = 512;
 
 /// A device's consumers wait while it has more unwritten bytes. Each of its filters has a consumer
 /// with a window of its own, which counts only messages.
@@ -123,8 +121,8 @@ impl Filter {
 pub(crate) enum Receiver {
     /// Live messages, delivered with QoS 0.
     Live(Arc<Session>, Arc<Filter>),
-    /// Messages with QoS 1 and 2 from the consumer with this hash.
-    Consumer(Arc<Session>, Arc<Filter>, u64),
+    /// Messages with QoS 1 and 2 from a consumer.
+    Consumer(Arc<Session>, Arc<Filter>, Box<Source>),
     /// Stored PUBREL packets that the client has not acknowledged, and the domain of its session.
     Releases(Arc<Session>, Box<str>),
     /// JetStream's replies to the clients of one account that publish.
@@ -297,7 +295,7 @@ impl MqttReceiver for Receiver {
                 live(session, filter, fanout, stager, sub, origin, message, share)
             }
             Receiver::Consumer(session, filter, consumer) => {
-                let from = Consumed { session, filter, consumer: *consumer, group: sub.queue() };
+                let from = Consumed { session, filter, consumer, group: sub.queue() };
                 from.serve(fanout, stager, account, origin, message, share)
             }
             Receiver::Releases(session, domain) => {
@@ -330,8 +328,11 @@ impl Receiver {
 
 /// Queues a stored PUBREL that JetStream has delivered with the ack subject `reply`.
 fn queue_pubrel(session: &Session, id: PacketId, header: &[u8], reply: &[u8]) {
+    if !is_own_pubrel(session.hash, reply) {
+        return;
+    }
     let named = message::released_ack(header);
-    let source = named.and_then(acked_delivery);
+    let source = named.and_then(|ack| own_delivery(session.hash, ack));
     let ack = named.filter(|_| source.is_some());
 
     let mut deliveries = session.deliveries();
@@ -343,22 +344,6 @@ fn queue_pubrel(session: &Session, id: PacketId, header: &[u8], reply: &[u8]) {
     drop(deliveries);
     if is_new {
         notify(session, Event::PubrelQueued(id, ack.map(Box::from)));
-    }
-}
-
-/// The delivery of an MQTT message that a subject acknowledges; `None` for any other subject. A
-/// client may have written it, and the server publishes on it.
-fn acked_delivery(ack: &[u8]) -> Option<DeliveryId> {
-    if ack.len() > MAX_ACK_BYTES || !ack.iter().all(u8::is_ascii_graphic) {
-        return None;
-    }
-    let sequence = AckInfo::parse(ack)?.stream;
-    let tokens: Vec<&str> = std::str::from_utf8(ack).ok()?.split('.').collect();
-    match tokens[..] {
-        [_, _, MESSAGES, name, _, _, _, _, _] | [_, _, _, _, MESSAGES, name, _, _, _, _, _, ..] => {
-            Some(DeliveryId { consumer: super::subscribe::hash(name), sequence })
-        }
-        _ => None,
     }
 }
 
@@ -544,7 +529,7 @@ fn write(
 struct Consumed<'a> {
     session: &'a Session,
     filter: &'a Filter,
-    consumer: u64,
+    consumer: &'a Source,
     /// The group of a shared subscription.
     group: Option<&'a [u8]>,
 }
@@ -573,7 +558,7 @@ impl Consumed<'_> {
             None => return true,
         };
         let qos = qos.min(filter.qos());
-        let Some(info) = AckInfo::parse(message.reply) else { return true };
+        let Some(info) = consumer.delivered(message.shown_as(), message.reply) else { return true };
 
         let client = &session.client;
         let expires_at = message::expires_at(header, info.timestamp / 1_000_000);
@@ -595,7 +580,7 @@ impl Consumed<'_> {
             return true;
         }
 
-        let source = DeliveryId { consumer, sequence: info.stream };
+        let source = DeliveryId { consumer: consumer.hash, sequence: info.stream };
         let mut packet = Outgoing {
             subject,
             qos,
@@ -707,23 +692,4 @@ fn respond(
         return;
     }
     notify(&session, Event::Answer { what: *what, id, response: payload.into() });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_stored_pubrel_acknowledges_only_messages_of_mqtt() {
-        for (ack, sequence) in [
-            ("$JS.ACK.$MQTT_msgs.c.1.7.1.1.0", Some(7)),
-            ("$JS.ACK._.hash.$MQTT_msgs.c.1.7.1.1.0", Some(7)),
-            ("$JS.ACK.S.c.1.7.1.1.0", None),
-            ("$JS.ACK.$MQTT_msgs.hash.S.c.1.7.1.1.0", None),
-            ("$JS.ACK.$MQTT_msgs.c.1.7.1.1.0 reply", None),
-            ("$JS.API.$MQTT_msgs.c.1.7.1.1.0", None),
-        ] {
-            assert_eq!(acked_delivery(ack.as_bytes()).map(|it| it.sequence), sequence, "{ack}");
-        }
-    }
 }

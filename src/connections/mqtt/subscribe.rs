@@ -14,6 +14,7 @@ use super::retained_writes::WriteId;
 use super::sessions::{
     Consumer, Granted, RequestedFilter, Restored, Subscribe as SubscribeRequest, Work,
 };
+use super::source::Source;
 use super::trace;
 use crate::connections::client::SubscribeError;
 use crate::core::subscription::{Destination, Subscription};
@@ -507,9 +508,10 @@ impl Connection {
             )));
             self.has_releases = self.add_own(&subject, None, to);
         }
-        for Consumer { name, delivery } in consumers {
+        for Consumer { name, delivery, filter: subject } in consumers {
             if self.shared().subscription(delivery.as_bytes()).is_none() {
-                let receiver = Receiver::Consumer(session.clone(), filter.clone(), hash(&name));
+                let source = Box::new(Source::new(&name, &subject));
+                let receiver = Receiver::Consumer(session.clone(), filter.clone(), source);
                 self.add_own(&delivery, group, Destination::Mqtt(Box::new(receiver)));
             }
         }
@@ -541,7 +543,7 @@ impl Connection {
             if let Some(Receiver::Consumer(session, of, consumer)) = Receiver::of(&sub)
                 && filters.contains(&Arc::as_ptr(of))
             {
-                session.deliveries().abandon(*consumer);
+                session.deliveries().abandon(consumer.hash);
                 self.client.end_subscription(&sub);
             }
         }

@@ -270,11 +270,17 @@ pub struct Consumer {
     pub name: String,
     /// The consumer's deliver subject.
     pub delivery: String,
+    /// The filter subject that the consumer must have.
+    pub filter: String,
 }
 
 impl Consumer {
     fn of(config: &ConsumerConfig) -> Consumer {
-        Consumer { name: config.durable_name.clone(), delivery: config.deliver_subject.clone() }
+        Consumer {
+            name: config.durable_name.clone(),
+            delivery: config.deliver_subject.clone(),
+            filter: config.filter_subject.clone(),
+        }
     }
 }
 
