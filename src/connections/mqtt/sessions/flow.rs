@@ -20,6 +20,7 @@ use crate::connections::mqtt::record::{
 };
 use jetstream::config::DeliverPolicy;
 use jetstream::util::time::DateTime;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How often a CONNECT starts again because the record changed under it, as it does when the server
 /// of the previous connection stores the session's expiry or ends it.
@@ -71,6 +72,9 @@ pub(super) struct Flow {
     has_requested_takeover: bool,
     conflicts: u8,
     needed: Vec<Needed>,
+    /// The index in `needed` under which each consumer is requested, by name. A packet may repeat a
+    /// filter any number of times.
+    requested: BTreeMap<String, usize>,
     /// Stream and name of the new consumers, which nobody owns until the record is stored.
     created: Vec<(&'static str, String)>,
     granted: Vec<Granted>,
@@ -115,6 +119,7 @@ impl Flow {
             has_requested_takeover: false,
             conflicts: 0,
             needed: Vec::new(),
+            requested: BTreeMap::new(),
             created: Vec::new(),
             granted: Vec::new(),
             found: Vec::new(),
@@ -466,7 +471,7 @@ impl Flow {
 
     /// Logs that a lost consumer could not be created again.
     fn warn_of_lost(&mut self, id: &str, context: &mut SessionContext) {
-        let needed = std::mem::take(&mut self.needed);
+        let needed = self.take_needed();
         if let Some(failure) = needed.into_iter().find_map(|needed| needed.refused) {
             let text = format!("Unable to restore a consumer of session {id:?}: {failure}");
             context.effect(Effect::Log(super::Level::Warn, text));
@@ -539,10 +544,31 @@ impl Flow {
         config: ConsumerConfig,
         stream: &'static str,
     ) {
-        let request = api::create_consumer(stream, &config);
-        let at = self.needed.len();
+        if let Some(at) = self.first_request(&config) {
+            self.ask(context, Purpose::Create(at), api::create_consumer(stream, &config));
+        }
         self.needed.push(Needed { filter, sid, config, stream, is_new: true, refused: None });
-        self.ask(context, Purpose::Create(at), request);
+    }
+
+    /// Returns the index of the next needed consumer, unless that one is requested already.
+    fn first_request(&mut self, config: &ConsumerConfig) -> Option<usize> {
+        let at = self.needed.len();
+        let first = *self.requested.entry(config.durable_name.clone()).or_insert(at);
+        (first == at).then_some(at)
+    }
+
+    /// Takes the needed consumers. A repeated one has the result of its one request.
+    fn take_needed(&mut self) -> Vec<Needed> {
+        let requested = std::mem::take(&mut self.requested);
+        let mut all: Vec<Needed> = Vec::new();
+        for mut needed in std::mem::take(&mut self.needed) {
+            let at = requested.get(&needed.config.durable_name);
+            if let Some(first) = at.and_then(|at| all.get(*at)) {
+                needed.refused.clone_from(&first.refused);
+            }
+            all.push(needed);
+        }
+        all
     }
 
     /// Creates a consumer of the record again if it is gone. It is looked up first, because in a
@@ -555,9 +581,7 @@ impl Flow {
         config: ConsumerConfig,
         stream: &'static str,
     ) {
-        // A packet may repeat a filter any number of times.
-        if !self.needed.iter().any(|needed| needed.config.durable_name == config.durable_name) {
-            let at = self.needed.len();
+        if let Some(at) = self.first_request(&config) {
             let request = api::consumer_info(stream, &config.durable_name);
             self.ask(context, Purpose::Verify(at), request);
         }
@@ -629,6 +653,8 @@ impl Flow {
             ConsumerBudget::beside(record.cons.values().chain(&record.pubrel).chain(&shared));
         let size = |key: &String| key.len() + FILTER_OVERHEAD_BYTES;
         let mut bytes = record.filter_bytes();
+        let mut sids: BTreeSet<String> = BTreeSet::new();
+        let release_consumer = self.hash.release_consumer();
 
         for (at, wanted) in filters.iter().enumerate() {
             let refuse = |flow: &mut Flow, text: String| {
@@ -672,7 +698,7 @@ impl Flow {
                 continue;
             }
 
-            let awaits_release = self.needed.iter().any(|needed| needed.filter.is_none());
+            let awaits_release = self.requested.contains_key(&release_consumer);
             let needs_release = wanted.qos == 2 && !awaits_release;
             if needs_release && let Some(config) = &record.pubrel {
                 self.verify(context, None, String::new(), config.clone(), RELEASES);
@@ -690,10 +716,10 @@ impl Flow {
             }
 
             for (sid, subject) in parts(&wanted.filter) {
-                let twice = self.needed.iter().any(|needed| needed.sid == sid);
                 if let Some(config) = record.cons.get(&sid) {
+                    sids.insert(sid.clone());
                     self.verify(context, Some(at), sid, config.clone(), MESSAGES);
-                } else if !twice {
+                } else if !sids.contains(&sid) {
                     let own = match budget.admit(max_ack_pending) {
                         Ok(max_ack_pending) => ConsumerSettings { max_ack_pending, ..settings },
                         Err(text) => {
@@ -703,6 +729,7 @@ impl Flow {
                     };
                     let names = [context.name(), context.name()];
                     let config = own.messages(self.hash, names, &subject);
+                    sids.insert(sid.clone());
                     self.need(context, Some(at), sid, config, MESSAGES);
                 }
             }
@@ -719,7 +746,7 @@ impl Flow {
     ) -> bool {
         let Some(mut record) = self.record.take() else { return false };
         let before = record.clone();
-        let needed = std::mem::take(&mut self.needed);
+        let needed = self.take_needed();
 
         // A filter is refused if any of its consumers is. QoS 2 also needs the PUBREL consumer.
         let release_refused = needed.iter().find(|needed| needed.filter.is_none());

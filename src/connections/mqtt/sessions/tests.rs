@@ -1229,3 +1229,23 @@ fn no_job_acts_on_what_is_forged_in_a_record() {
         assert_eq!(done.contains("STREAM.PURGE"), job == "clean", "{job}");
     }
 }
+
+#[test]
+fn a_repeated_filter_takes_one_request_and_shares_its_result() {
+    for group in [None, Some("group".to_owned())] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        let (filter, options) = ("a".to_owned(), StoredOptions::default());
+        let filters = vec![RequestedFilter { filter, qos: 1, options, retained: false, group }; 50];
+        let work = Work::Subscribe(Subscribe { filters, recorded: true, receive_maximum: 1 });
+        world.command(1, "sub", work.clone());
+        world.told();
+
+        world.streams.consumers.clear();
+        world.streams.refuses = Some("CONSUMER.DURABLE.CREATE");
+        world.command(1, "sub", work);
+        assert!(world.granted().iter().all(|granted| granted.refused.is_some()));
+        let creations = world.streams.requested.iter().filter(|it| it.contains("DURABLE.CREATE"));
+        assert_eq!(creations.count(), 2);
+    }
+}
