@@ -13,6 +13,7 @@
 //! window is full are sent in order as it acknowledges.
 
 use super::message::seconds_left;
+use super::packet_ids::PacketIds;
 use super::pubrel_queue::PubrelQueue;
 use parser::mqtt::PacketId;
 use std::collections::{BTreeMap, VecDeque};
@@ -147,6 +148,10 @@ pub struct Deliveries {
     /// The number of entries in `sent` whose subscription has ended.
     abandoned: usize,
     releasing: BTreeMap<PacketId, Releasing>,
+    /// The keys of `sent` and `releasing`.
+    used: PacketIds,
+    /// The messages in `sent` and `releasing` that have not got their preferred id.
+    displaced: BTreeMap<DeliveryId, PacketId>,
     pub(super) pubrels: PubrelQueue,
     /// Retained messages have no source.
     waiting: VecDeque<(Option<DeliveryId>, QueuedPublish)>,
@@ -193,30 +198,56 @@ impl Deliveries {
         open >= self.limit
     }
 
-    fn is_free(&self, id: PacketId) -> bool {
-        !self.sent.contains_key(&id) && !self.releasing.contains_key(&id)
+    /// Enters an id that `sent` or `releasing` has got into `used` and `displaced`.
+    fn index(&mut self, id: PacketId, source: Option<DeliveryId>) {
+        self.used.insert(id);
+        if let Some(source) = source.filter(|source| source.first_id() != id.get()) {
+            self.displaced.insert(source, id);
+        }
     }
 
-    /// The first free id from `first` on.
-    fn free_id(&self, first: u16) -> Option<PacketId> {
-        let ids = (first.max(1)..=u16::MAX).chain(1..first.max(1));
-        ids.filter_map(PacketId::new).find(|id| self.is_free(*id))
+    /// Undoes [`Deliveries::index`], as far as neither `sent` nor `releasing` needs it.
+    fn unindex(&mut self, id: PacketId, source: Option<DeliveryId>) {
+        let sent = self.sent.get(&id).map(|it| it.source);
+        let releasing = self.releasing.get(&id).map(|it| it.source);
+        if sent.is_none() && releasing.is_none() {
+            self.used.remove(id);
+        }
+        if ![sent, releasing].contains(&Some(source))
+            && let Some(source) = source
+            && self.displaced.get(&source) == Some(&id)
+        {
+            self.displaced.remove(&source);
+        }
+    }
+
+    /// Keeps an id in use until its PUBCOMP. `source` is its message, if that is known.
+    fn begin_release(&mut self, id: PacketId, source: Option<DeliveryId>) {
+        let releasing = self.releasing.entry(id).or_default();
+        let former = releasing.source;
+        releasing.source = source.or(former);
+        self.unindex(id, former);
+        self.index(id, source);
+        self.check_invariants();
     }
 
     /// Decides what to do with a message that JetStream delivers for the `deliveries`th time, with
     /// the ack subject `ack`.
     pub fn offer(&mut self, source: DeliveryId, deliveries: u64, ack: &[u8]) -> Offer {
         if deliveries > 1 {
-            let known = self.sent.iter_mut().find(|(_, sent)| sent.source == Some(source));
-            if let Some((id, sent)) = known {
-                sent.ack = ack.into();
-                return if self.strict { Offer::Known } else { Offer::Send(*id) };
+            let ids = [PacketId::new(source.first_id()), self.displaced.get(&source).copied()];
+            for id in ids.into_iter().flatten() {
+                if let Some(sent) = self.sent.get_mut(&id).filter(|it| it.source == Some(source)) {
+                    sent.ack = ack.into();
+                    return if self.strict { Offer::Known } else { Offer::Send(id) };
+                }
             }
             if let Some(waiting) = self.waiting_acks.get_mut(&source) {
                 *waiting = ack.into();
                 return Offer::Known;
             }
-            if self.releasing.values().any(|releasing| releasing.source == Some(source)) {
+            let mut releasing = ids.iter().flatten().filter_map(|id| self.releasing.get(id));
+            if releasing.any(|it| it.source == Some(source)) {
                 return Offer::Known;
             }
         }
@@ -224,7 +255,7 @@ impl Deliveries {
         if self.is_full() || !self.waiting.is_empty() || self.catching_up {
             return Offer::Wait;
         }
-        match self.free_id(source.first_id()) {
+        match self.used.next_free(source.first_id()) {
             Some(id) => {
                 self.send(id, Some(source), ack.into());
                 Offer::Send(id)
@@ -235,6 +266,7 @@ impl Deliveries {
 
     fn send(&mut self, id: PacketId, source: Option<DeliveryId>, ack: Box<[u8]>) {
         self.sent.insert(id, Sent { source, ack, abandoned: false });
+        self.index(id, source);
         self.check_invariants();
     }
 
@@ -283,8 +315,9 @@ impl Deliveries {
         let before = out.len();
         while !self.is_full()
             && let Some((source, _)) = self.waiting.front()
-            && let Some(id) =
-                self.free_id(source.map_or(self.last_own.wrapping_add(1), DeliveryId::first_id))
+            && let Some(id) = self
+                .used
+                .next_free(source.map_or(self.last_own.wrapping_add(1), DeliveryId::first_id))
             && let Some((source, waiting)) = self.waiting.pop_front()
         {
             self.waiting_bytes.set(self.waiting_bytes.own - waiting.bytes());
@@ -313,6 +346,7 @@ impl Deliveries {
     pub fn acked(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let sent = self.sent.remove(&id)?;
         self.abandoned -= usize::from(sent.abandoned);
+        self.unindex(id, sent.source);
         self.check_invariants();
         Some(sent.ack)
     }
@@ -322,9 +356,10 @@ impl Deliveries {
         let sent = self.sent.remove(&id);
         self.abandoned -= usize::from(sent.as_ref().is_some_and(|sent| sent.abandoned));
         let (source, ack) = sent.map_or((None, None), |sent| (sent.source, Some(sent.ack)));
-        let releasing = self.releasing.entry(id).or_default();
-        releasing.source = source.or(releasing.source);
-        self.check_invariants();
+        // An unknown id may be from the client's last connection, which had at most one window.
+        if ack.is_some() || self.releasing.len() < self.limit {
+            self.begin_release(id, source);
+        }
         ack
     }
 
@@ -338,20 +373,22 @@ impl Deliveries {
             self.waiting.retain(|(other, _)| *other != Some(source));
             self.waiting_bytes.set(self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum());
         }
-        self.releasing.entry(id).or_default().source = Some(source);
-        self.check_invariants();
+        self.begin_release(id, Some(source));
     }
 
     /// Records the ack subject of a PUBREL that JetStream has delivered for sending.
     pub fn release(&mut self, id: PacketId, ack: &[u8]) {
         self.releasing.entry(id).or_default().ack = ack.into();
+        self.index(id, None);
         self.check_invariants();
     }
 
     /// Handles a PUBCOMP. Returns the JetStream ack subject, or `None` for an id that is not being
     /// released.
     pub fn completed(&mut self, id: PacketId) -> Option<Box<[u8]>> {
-        Some(self.releasing.remove(&id)?.ack)
+        let releasing = self.releasing.remove(&id)?;
+        self.unindex(id, releasing.source);
+        Some(releasing.ack)
     }
 
     /// Abandons a consumer's messages after its subscription has ended: they are neither resent nor
@@ -405,7 +442,8 @@ impl Deliveries {
             let sources = self.waiting.iter().filter(|(source, _)| source.is_some());
             assert_eq!(sources.count(), self.waiting_acks.len());
             assert_eq!(self.waiting_bytes.own, waiting);
-            assert!(self.sent.keys().all(|id| !self.releasing.contains_key(id)));
+            assert!(self.sent.keys().all(|id| self.used.next_free(id.get()) != Some(*id)));
+            assert!(self.displaced.len() <= self.sent.len() + self.releasing.len());
         }
     }
 }
@@ -606,5 +644,22 @@ mod tests {
             assert_eq!(deliveries.offer(source, 3, b"ack"), Offer::Known, "{earlier}");
             assert!(!deliveries.take_waiting(&mut Vec::new(), 0), "{earlier}");
         }
+    }
+
+    /// A client reserved nearly all ids, and a shard scanned them for each delivery.
+    #[test]
+    fn unsolicited_pubrecs_reserve_no_more_than_a_window() {
+        let mut deliveries = Deliveries::new(10, false);
+        assert!((1..1_000).all(|number| deliveries.received(id(number)).is_none()));
+        let source = at(0, 0);
+        for attempt in 1..=2 {
+            assert_eq!(deliveries.offer(source, attempt, b"ack"), Offer::Send(id(11)));
+        }
+
+        assert!(deliveries.received(id(11)).is_some());
+        assert_eq!(deliveries.offer(source, 3, b"ack"), Offer::Known);
+        deliveries.completed(id(11));
+        assert!(deliveries.displaced.is_empty());
+        assert_eq!(deliveries.used.next_free(1), Some(id(11)));
     }
 }

@@ -18,6 +18,7 @@ mod held_requests;
 mod input;
 pub(crate) mod message;
 pub mod names;
+mod packet_ids;
 mod publish;
 mod pubrel_queue;
 pub(crate) mod receiver;

@@ -899,7 +899,9 @@ impl Connection {
         }
 
         let header = message::release_header(id.get(), self.domain(), &to);
-        self.staged.received.push((id.get(), to));
+        if !to.is_empty() {
+            self.staged.received.push((id.get(), to));
+        }
         let reply = self.reply(io, RELEASING, id.get());
         let subject = session.hash.release_subject();
         self.request(context, io, subject.as_bytes(), &reply, &header, b"");
