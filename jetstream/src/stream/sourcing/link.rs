@@ -63,6 +63,8 @@ pub(super) enum Phase {
         interval: Duration,
         /// What was asked for; nothing when an existing consumer was reset.
         requested: Option<Box<ConsumerConfig>>,
+        /// The deliver subjects that repetitions have replaced in `requested`.
+        replaced: Vec<String>,
         level: Level,
     },
     /// Receiving deliveries.

@@ -69,7 +69,15 @@ impl Stream {
         let wait = if requested.is_some() { REPLY_TIMEOUT } else { RESET_TIMEOUT };
         let until = now.saturating_add(wait);
         let interval = REPEAT_INTERVAL;
-        link.phase = Phase::Asking { responses, reply, until, interval, requested, level };
+        link.phase = Phase::Asking {
+            responses,
+            reply,
+            until,
+            interval,
+            requested,
+            replaced: Vec::new(),
+            level,
+        };
         self.publish_request(number);
     }
 
@@ -79,7 +87,8 @@ impl Stream {
     pub(super) fn repeat_request(&mut self, number: usize, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         link.record_request(now);
-        if let Phase::Asking { requested: Some(config), .. } = &mut link.phase {
+        if let Phase::Asking { requested: Some(config), replaced, .. } = &mut link.phase {
+            replaced.push(std::mem::take(&mut config.deliver_subject));
             config.deliver_subject =
                 request::deliver_subject(link.kind, &link.source, &mut self.random);
         }
@@ -163,10 +172,11 @@ impl Stream {
     /// Takes in the reply to a request.
     pub(super) fn replied(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        let Phase::Asking { responses, requested, level, interval, .. } = &mut link.phase else {
+        let Phase::Asking { responses, requested, replaced, level, interval, .. } = &mut link.phase
+        else {
             return;
         };
-        let Some(response) = CreateResponse::decode(&message.payload) else {
+        let Some(mut response) = CreateResponse::decode(&message.payload) else {
             // Another reply may come; the request times out if it does not.
             if link.kind == Kind::Mirror {
                 link.error = Some(ErrorKind::InvalidJson.into());
@@ -188,6 +198,13 @@ impl Stream {
             // The origin is slow, and a repetition is about to redirect this consumer.
             *interval = interval.saturating_mul(2);
             return;
+        }
+
+        // The origin may be in another account, and must not choose what this one subscribes to.
+        if let Some((config, latest)) = response.config.as_mut().zip(requested.as_ref())
+            && !replaced.contains(&config.deliver_subject)
+        {
+            config.deliver_subject.clone_from(&latest.deliver_subject);
         }
 
         let responses = *responses;

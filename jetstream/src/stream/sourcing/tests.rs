@@ -95,8 +95,9 @@ fn respond(bench: &mut Bench, request: &Request, body: &str) -> Vec<StreamEffect
 
 /// Answers a request with a consumer named `C`, and gives the subscription for its deliveries.
 fn connect(bench: &mut Bench, request: &Request, delivered: u64) -> SubscriptionId {
+    let to = request.config()["deliver_subject"].as_str().expect("text").to_owned();
     let body = format!(
-        "{{\"name\":\"C\",\"config\":{{\"deliver_subject\":\"$JS.X.y\"}},\
+        "{{\"name\":\"C\",\"config\":{{\"deliver_subject\":\"{to}\"}},\
          \"delivered\":{{\"stream_seq\":{delivered}}}}}"
     );
     let effects = respond(bench, request, &body);
@@ -104,7 +105,7 @@ fn connect(bench: &mut Bench, request: &Request, delivered: u64) -> Subscription
     effects
         .iter()
         .find_map(|effect| match effect {
-            StreamEffect::Subscribe { id, subject } if subject == "$JS.X.y" => Some(*id),
+            StreamEffect::Subscribe { id, subject } if subject == to.as_str() => Some(*id),
             _ => None,
         })
         .expect("a subscription")
@@ -413,6 +414,28 @@ fn late_reply_counts_unless_a_repetition_redirects_its_consumer() {
             subscription_in(&effects).is_some()
         });
         assert_eq!(connects, [durable.is_empty(), !durable.is_empty()]);
+    }
+}
+
+/// An origin in another account could have the stream take the deliveries of a private consumer.
+#[test]
+fn origin_chooses_only_among_the_deliver_subjects_that_were_requested() {
+    for is_forged in [true, false] {
+        let mut bench = Bench::new(sourcing(vec![origin("O")]));
+        let first = request(&mut bench);
+        bench.wait(seconds(4));
+        let second = Request { responses: first.responses, message: bench.sent().remove(0) };
+        let mut config = first.config();
+        if is_forged {
+            config["deliver_subject"] = "private".into();
+        }
+
+        let body = serde_json::json!({ "name": "C", "config": config }).to_string();
+        let effects = respond(&mut bench, &first, &body);
+        let id = subscription_in(&effects).expect("a subscription");
+        let expected = if is_forged { second.config() } else { config };
+        let subject = Bytes::from(expected["deliver_subject"].as_str().expect("text").to_owned());
+        assert!(effects.contains(&StreamEffect::Subscribe { id, subject }), "{effects:?}");
     }
 }
 
