@@ -8,25 +8,31 @@
 //! * [`pending_retained`]: retained messages that a resumed session must get again;
 //! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the Go server;
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
+//! * [`replies`]: the signed subjects on which JetStream replies;
+//! * [`source`]: which deliveries of JetStream a session takes;
 //! * [`sparkplug`]: births and deaths of Sparkplug B.
 
 pub(crate) mod api;
 pub(crate) mod connection;
 pub mod deliveries;
 mod held_requests;
+mod input;
 pub(crate) mod message;
 pub mod names;
+mod packet_ids;
 pub mod pending_retained;
 mod publish;
 mod pubrel_queue;
 pub(crate) mod receiver;
 pub mod record;
 mod releases;
+mod replies;
 pub mod retained;
 mod retained_writes;
 pub(crate) mod service;
 pub(crate) mod session;
 pub mod sessions;
+mod source;
 pub(crate) mod sparkplug;
 mod subscribe;
 mod trace;

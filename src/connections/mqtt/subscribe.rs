@@ -10,16 +10,17 @@ use super::connection::{Connection, TIMER_RETAINED, TIMER_WRITES, type_of};
 use super::names::{begins_with_wildcard, level_above};
 use super::pending_retained::{PendingRetained, Progress, Snapshot, Tracker};
 use super::receiver::{Filter, Receiver, put_retained};
-use super::record::StoredOptions;
-use super::record::subscription_key;
+use super::record::{StoredOptions, is_internal, subscription_key};
 use super::retained::Retained;
 use super::retained_writes::WriteId;
 use super::sessions::{
     Consumer, Granted, RequestedFilter, Restored, Subscribe as SubscribeRequest, Work,
 };
+use super::source::Source;
 use super::trace;
 use crate::connections::client::SubscribeError;
 use crate::core::subscription::{Destination, Subscription};
+use ::sublist::Subscription as _;
 use ::sublist::subject::MAX_SUBJECT_BYTES;
 use ahash::RandomState;
 use eventloop::{HOLD_ABOVE_BYTES, Io};
@@ -195,7 +196,7 @@ impl Connection {
 
             // An operator may keep consumers from delivering to a user.
             let undeliverable = qos > QoS::AtMostOnce && self.client.is_denied(ANY_DELIVERY);
-            if parsed.subject.starts_with(super::names::PREFIX) || undeliverable {
+            if is_internal(&parsed.subject) || undeliverable {
                 codes.push(refusal(Reason::NotAuthorized));
                 continue;
             }
@@ -303,7 +304,12 @@ impl Connection {
         };
         let parts = parsed.parts();
         let existing = parts.first().and_then(|(sid, _)| self.live(sid));
-        if let Some((_, filter)) = existing {
+        if let Some((sub, filter)) = existing {
+            // In a forged record, a forbidden filter can have the sid of a permitted one.
+            if sub.subject() != parsed.subject.as_bytes() {
+                let text = format!("Invalid Subject {}", quote(&parsed.subject));
+                return Err(SubscribeError::Failed(text));
+            }
             return Ok((filter, false));
         }
 
@@ -545,9 +551,10 @@ impl Connection {
         group: Option<&str>,
     ) {
         let Some(session) = self.session.clone() else { return };
-        for Consumer { name, delivery } in consumers {
+        for Consumer { name, delivery, filter: subject } in consumers {
             if self.shared().subscription(delivery.as_bytes()).is_none() {
-                let receiver = Receiver::Consumer(session.clone(), filter.clone(), hash(&name));
+                let source = Box::new(Source::new(&name, &subject));
+                let receiver = Receiver::Consumer(session.clone(), filter.clone(), source);
                 self.add_own(&delivery, group, Destination::Mqtt(Box::new(receiver)));
             }
         }
@@ -579,7 +586,7 @@ impl Connection {
             if let Some(Receiver::Consumer(session, of, consumer)) = Receiver::of(&sub)
                 && filters.contains(&Arc::as_ptr(of))
             {
-                session.deliveries().abandon(*consumer);
+                session.deliveries().abandon(consumer.hash);
                 self.client.end_subscription(&sub);
             }
         }
