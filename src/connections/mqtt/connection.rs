@@ -821,8 +821,8 @@ impl Connection {
         if let Some(session) = session.filter(|session| session.has_deliveries()) {
             // NAK the unacknowledged messages. The subscriptions are gone, so JetStream keeps them
             // until the client is back, or gives them to another member of the group. A session
-            // that ends takes its own consumers along. Those need the NAKs if a Go server leads
-            // them, or if the next connection has subscribed already.
+            // that ends takes its own consumers along. A resumed session depends on the NAKs if a Go
+            // server leads its consumers, or if its next connection has subscribed already.
             let acks = session.deliveries().give_back();
             for ack in acks.into_iter().filter(|ack| !leave.ends || is_shared_ack(ack)) {
                 super::publish::send(context, io, &account, &ack, b"", b"", b"-NAK");

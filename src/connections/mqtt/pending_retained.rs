@@ -57,6 +57,13 @@ pub(super) struct Update {
 }
 
 impl PendingRetained {
+    /// Drops what no server would have stored for a session with these subscriptions.
+    pub(super) fn limit_to(&mut self, subscriptions: &BTreeMap<String, u8>) {
+        self.snapshots.retain(|filter, _| subscriptions.contains_key(filter));
+        self.progress.acked.truncate(MAX_ACKED);
+        self.progress.held.truncate(MAX_HELD);
+    }
+
     /// Applies an update, and returns whether that has changed anything.
     pub(super) fn apply(&mut self, update: &Update) -> bool {
         let before = self.clone();
@@ -94,8 +101,8 @@ impl Tracker {
     /// Goes on where the previous connection has ended.
     pub(super) fn resume(progress: Progress) -> Tracker {
         Tracker {
-            acked: progress.acked.into_iter().take(MAX_ACKED).collect(),
-            held: progress.held.into_iter().take(MAX_HELD).collect(),
+            acked: progress.acked.into_iter().collect(),
+            held: progress.held.into_iter().collect(),
             ..Tracker::default()
         }
     }

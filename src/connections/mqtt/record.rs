@@ -256,6 +256,7 @@ impl Record {
 
         record.subs.values_mut().for_each(|qos| *qos = (*qos).min(2));
         record.subs.retain(|filter, _| !is_internal(filter));
+        record.retained.limit_to(&record.subs);
         let Mqtt5 { shared, options, .. } = &mut record.mqtt5;
         shared.retain(|key, _| key.split_once(' ').is_some_and(|(_, it)| !is_internal(it)));
         options.retain(|key, _| record.subs.contains_key(key) || shared.contains_key(key));
@@ -394,6 +395,7 @@ mod tests {
             forged[field] = value;
             let stored = json!({
                 "subs": {"$MQTT.>": 0}, "cons": {"ok": forged}, "pubrel": forged,
+                "retained": {"snapshots": {"secret": {"id": 1, "last": 1}}},
                 "mqtt5": {"shared": {"g $MQTT.>": 0}, "options": {"none": {}}},
             });
             let expected = Record {
