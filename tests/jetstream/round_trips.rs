@@ -29,6 +29,7 @@ use jetstream::store::source_positions::SourcePosition;
 use jetstream::stream::config::ConfigContext;
 use jetstream::stream::{BatchPosition, ReplicatedMessage, StoreRules, Verdict};
 use jetstream::util::time::{DateTime, Timestamp};
+use nats_server::connections::mqtt::names::IdHash;
 use nats_server::connections::mqtt::record::Record;
 use nats_server::connections::mqtt::retained::{NewRetained, Retained};
 use parser::mqtt::QoS;
@@ -356,15 +357,20 @@ proptest! {
     ) {
         let json = json!({
             "origin": id, "id": id, "clean": flag, "subs": { &filter: qos },
-            "cons": { &filter: consumer }, "pubrel": consumer,
+            "cons": { &filter: consumer }, "pubrel": consumer, "yields": flag,
+            "retained": {
+                "snapshots": { &filter: { "id": qos, "last": u64::MAX } },
+                "progress": { "acked": [[qos, 1]], "held": [[[qos, 2], 3]] },
+            },
             "mqtt5": {
                 "expiry": number, "expires_at": expires_at,
                 "shared": { format!("g {filter}"): qos },
                 "options": { &filter: { "no_local": flag, "identifier": number } },
             },
         });
-        if let Ok(record) = Record::decode(json.to_string().as_bytes()) {
-            prop_assert_eq!(Record::decode(&record.encode()), Ok(record));
+        let session = IdHash::of("id");
+        if let Ok(record) = Record::decode(json.to_string().as_bytes(), session) {
+            prop_assert_eq!(Record::decode(&record.encode(), session), Ok(record));
         }
     }
 

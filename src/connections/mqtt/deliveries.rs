@@ -13,8 +13,10 @@
 //! window is full are sent in order as it acknowledges.
 
 use super::message::seconds_left;
+use super::packet_ids::PacketIds;
+use super::pending_retained::{MessageId, Tracker};
 use super::pubrel_queue::PubrelQueue;
-use parser::mqtt::PacketId;
+use parser::mqtt::{PacketId, QoS};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -76,6 +78,8 @@ pub struct QueuedPublish {
     pub expires_at: Option<u64>,
     /// The offset of the expiry interval in `packet`, if it has one.
     pub expiry_at: Option<usize>,
+    /// For a retained message of a session that can be resumed: which one it is, and its QoS.
+    pub retained: Option<(MessageId, QoS)>,
 }
 
 impl QueuedPublish {
@@ -147,7 +151,12 @@ pub struct Deliveries {
     /// The number of entries in `sent` whose subscription has ended.
     abandoned: usize,
     releasing: BTreeMap<PacketId, Releasing>,
+    /// The keys of `sent` and `releasing`.
+    used: PacketIds,
+    /// The messages in `sent` and `releasing` that have not got their preferred id.
+    displaced: BTreeMap<DeliveryId, PacketId>,
     pub(super) pubrels: PubrelQueue,
+    pub(super) retained: Tracker,
     /// Retained messages have no source.
     waiting: VecDeque<(Option<DeliveryId>, QueuedPublish)>,
     /// The ack subject of each source in `waiting`.
@@ -193,30 +202,56 @@ impl Deliveries {
         open >= self.limit
     }
 
-    fn is_free(&self, id: PacketId) -> bool {
-        !self.sent.contains_key(&id) && !self.releasing.contains_key(&id)
+    /// Enters an id that `sent` or `releasing` has got into `used` and `displaced`.
+    fn index(&mut self, id: PacketId, source: Option<DeliveryId>) {
+        self.used.insert(id);
+        if let Some(source) = source.filter(|source| source.first_id() != id.get()) {
+            self.displaced.insert(source, id);
+        }
     }
 
-    /// The first free id from `first` on.
-    fn free_id(&self, first: u16) -> Option<PacketId> {
-        let ids = (first.max(1)..=u16::MAX).chain(1..first.max(1));
-        ids.filter_map(PacketId::new).find(|id| self.is_free(*id))
+    /// Undoes [`Deliveries::index`], as far as neither `sent` nor `releasing` needs it.
+    fn unindex(&mut self, id: PacketId, source: Option<DeliveryId>) {
+        let sent = self.sent.get(&id).map(|it| it.source);
+        let releasing = self.releasing.get(&id).map(|it| it.source);
+        if sent.is_none() && releasing.is_none() {
+            self.used.remove(id);
+        }
+        if ![sent, releasing].contains(&Some(source))
+            && let Some(source) = source
+            && self.displaced.get(&source) == Some(&id)
+        {
+            self.displaced.remove(&source);
+        }
+    }
+
+    /// Keeps an id in use until its PUBCOMP. `source` is its message, if that is known.
+    fn begin_release(&mut self, id: PacketId, source: Option<DeliveryId>) {
+        let releasing = self.releasing.entry(id).or_default();
+        let former = releasing.source;
+        releasing.source = source.or(former);
+        self.unindex(id, former);
+        self.index(id, source);
+        self.check_invariants();
     }
 
     /// Decides what to do with a message that JetStream delivers for the `deliveries`th time, with
     /// the ack subject `ack`.
     pub fn offer(&mut self, source: DeliveryId, deliveries: u64, ack: &[u8]) -> Offer {
         if deliveries > 1 {
-            let known = self.sent.iter_mut().find(|(_, sent)| sent.source == Some(source));
-            if let Some((id, sent)) = known {
-                sent.ack = ack.into();
-                return if self.strict { Offer::Known } else { Offer::Send(*id) };
+            let ids = [PacketId::new(source.first_id()), self.displaced.get(&source).copied()];
+            for id in ids.into_iter().flatten() {
+                if let Some(sent) = self.sent.get_mut(&id).filter(|it| it.source == Some(source)) {
+                    sent.ack = ack.into();
+                    return if self.strict { Offer::Known } else { Offer::Send(id) };
+                }
             }
             if let Some(waiting) = self.waiting_acks.get_mut(&source) {
                 *waiting = ack.into();
                 return Offer::Known;
             }
-            if self.releasing.values().any(|releasing| releasing.source == Some(source)) {
+            let mut releasing = ids.iter().flatten().filter_map(|id| self.releasing.get(id));
+            if releasing.any(|it| it.source == Some(source)) {
                 return Offer::Known;
             }
         }
@@ -224,7 +259,7 @@ impl Deliveries {
         if self.is_full() || !self.waiting.is_empty() || self.catching_up {
             return Offer::Wait;
         }
-        match self.free_id(source.first_id()) {
+        match self.used.next_free(source.first_id()) {
             Some(id) => {
                 self.send(id, Some(source), ack.into());
                 Offer::Send(id)
@@ -235,6 +270,7 @@ impl Deliveries {
 
     fn send(&mut self, id: PacketId, source: Option<DeliveryId>, ack: Box<[u8]>) {
         self.sent.insert(id, Sent { source, ack, abandoned: false });
+        self.index(id, source);
         self.check_invariants();
     }
 
@@ -258,12 +294,42 @@ impl Deliveries {
 
     /// Queues a retained message for [`Deliveries::take_waiting`]. Returns `false` if the queue is
     /// full.
-    pub fn wait_retained(&mut self, waiting: QueuedPublish) -> bool {
-        let has_room = self.has_room_for(&waiting);
-        if has_room {
-            self.push(None, waiting);
+    pub fn wait_retained(&mut self, mut waiting: QueuedPublish) -> bool {
+        if !self.has_room_for(&waiting) {
+            return false;
         }
-        has_room
+        if let Some((message, _)) = waiting.retained {
+            self.retained.queued(message);
+            if self.retained.held_id(message).is_some() {
+                // Its delivery has begun [MQTT-4.3.3-7].
+                waiting.expires_at = None;
+            }
+        }
+        self.push(None, waiting);
+        true
+    }
+
+    /// Records that all retained messages of a snapshot are queued. Returns the ids to send a
+    /// PUBREL for: their messages are gone, and the client would discard the next with such an id.
+    pub(super) fn snapshot_loaded(&mut self, snapshot: u64) -> Vec<PacketId> {
+        let mut released = Vec::new();
+        for (message, id) in self.retained.loaded(snapshot) {
+            if self.used.next_free(id.get()) == Some(id) {
+                self.release(id, b"");
+                self.retained.sent(message, id, true);
+                released.push(id);
+            } else {
+                self.retained.settle(message);
+            }
+        }
+        released
+    }
+
+    /// The preferred packet id of a queued retained message.
+    fn retained_id(&self, waiting: &QueuedPublish) -> u16 {
+        let Some((message, _)) = waiting.retained else { return self.last_own.wrapping_add(1) };
+        let derived = DeliveryId { consumer: message.0, sequence: message.1 }.first_id();
+        self.retained.held_id(message).map_or(derived, PacketId::get)
     }
 
     /// Whether a retained message is queued.
@@ -282,19 +348,25 @@ impl Deliveries {
     pub fn take_waiting(&mut self, out: &mut Vec<u8>, now: u64) -> bool {
         let before = out.len();
         while !self.is_full()
-            && let Some((source, _)) = self.waiting.front()
-            && let Some(id) =
-                self.free_id(source.map_or(self.last_own.wrapping_add(1), DeliveryId::first_id))
+            && let Some((source, next)) = self.waiting.front()
+            && let Some(id) = self
+                .used
+                .next_free(source.map_or_else(|| self.retained_id(next), DeliveryId::first_id))
             && let Some((source, waiting)) = self.waiting.pop_front()
         {
             self.waiting_bytes.set(self.waiting_bytes.own - waiting.bytes());
             let ack = source.and_then(|source| self.waiting_acks.remove(&source));
             if waiting.expires_at.is_some_and(|at| at <= now) {
                 self.expired.extend(ack);
+                if let Some((message, _)) = waiting.retained {
+                    self.retained.settle(message);
+                }
                 continue;
             }
 
-            if source.is_none() {
+            if let Some((message, qos)) = waiting.retained {
+                self.retained.sent(message, id, qos == QoS::ExactlyOnce);
+            } else if source.is_none() {
                 self.last_own = id.get();
             }
             waiting.put(id, now, out);
@@ -312,7 +384,9 @@ impl Deliveries {
     /// which may be empty, or `None` for an id that is not in use.
     pub fn acked(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let sent = self.sent.remove(&id)?;
+        self.retained.answered(id);
         self.abandoned -= usize::from(sent.abandoned);
+        self.unindex(id, sent.source);
         self.check_invariants();
         Some(sent.ack)
     }
@@ -320,11 +394,13 @@ impl Deliveries {
     /// Handles a PUBREC. Returns the JetStream ack subject, or `None` for an id that is not in use.
     pub fn received(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let sent = self.sent.remove(&id);
+        self.retained.answered(id);
         self.abandoned -= usize::from(sent.as_ref().is_some_and(|sent| sent.abandoned));
         let (source, ack) = sent.map_or((None, None), |sent| (sent.source, Some(sent.ack)));
-        let releasing = self.releasing.entry(id).or_default();
-        releasing.source = source.or(releasing.source);
-        self.check_invariants();
+        // An unknown id may be from the client's last connection, which had at most one window.
+        if ack.is_some() || self.releasing.len() < self.limit {
+            self.begin_release(id, source);
+        }
         ack
     }
 
@@ -338,20 +414,27 @@ impl Deliveries {
             self.waiting.retain(|(other, _)| *other != Some(source));
             self.waiting_bytes.set(self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum());
         }
-        self.releasing.entry(id).or_default().source = Some(source);
-        self.check_invariants();
+        self.begin_release(id, Some(source));
     }
 
     /// Records the ack subject of a PUBREL that JetStream has delivered for sending.
     pub fn release(&mut self, id: PacketId, ack: &[u8]) {
+        if self.retained.has_sent(id) {
+            // A server that got the PUBREC was killed before it stored its progress.
+            self.acked(id);
+        }
         self.releasing.entry(id).or_default().ack = ack.into();
+        self.index(id, None);
         self.check_invariants();
     }
 
     /// Handles a PUBCOMP. Returns the JetStream ack subject, or `None` for an id that is not being
     /// released.
     pub fn completed(&mut self, id: PacketId) -> Option<Box<[u8]>> {
-        Some(self.releasing.remove(&id)?.ack)
+        let releasing = self.releasing.remove(&id)?;
+        self.unindex(id, releasing.source);
+        self.retained.answered(id);
+        Some(releasing.ack)
     }
 
     /// Abandons a consumer's messages after its subscription has ended: they are neither resent nor
@@ -405,7 +488,8 @@ impl Deliveries {
             let sources = self.waiting.iter().filter(|(source, _)| source.is_some());
             assert_eq!(sources.count(), self.waiting_acks.len());
             assert_eq!(self.waiting_bytes.own, waiting);
-            assert!(self.sent.keys().all(|id| !self.releasing.contains_key(id)));
+            assert!(self.sent.keys().all(|id| self.used.next_free(id.get()) != Some(*id)));
+            assert!(self.displaced.len() <= self.sent.len() + self.releasing.len());
         }
     }
 }
@@ -426,7 +510,7 @@ mod tests {
     }
 
     fn waiting(packet: Vec<u8>) -> QueuedPublish {
-        QueuedPublish { packet, id_at: 1, expires_at: None, expiry_at: None }
+        QueuedPublish { packet, id_at: 1, expires_at: None, expiry_at: None, retained: None }
     }
 
     fn sent(offer: Offer) -> PacketId {
@@ -580,6 +664,42 @@ mod tests {
         assert_eq!(deliveries.acked(id(1)).as_deref(), Some(&b""[..]));
     }
 
+    /// Queues the messages of the snapshot `FOO` that the client lacks, with their sequences as
+    /// first bytes. Returns the packets that fit the window, and the ids to release.
+    fn load(deliveries: &mut Deliveries, sequences: &[u8]) -> (Vec<u8>, Vec<PacketId>) {
+        for sequence in sequences {
+            let message = (FOO, u64::from(*sequence));
+            if !deliveries.retained.knows(message) {
+                let retained = Some((message, QoS::ExactlyOnce));
+                let packet = QueuedPublish { retained, ..waiting(vec![*sequence; 3]) };
+                assert!(deliveries.wait_retained(packet));
+            }
+        }
+        let released = deliveries.snapshot_loaded(FOO);
+        let mut out = Vec::new();
+        deliveries.take_waiting(&mut out, 0);
+        (out, released)
+    }
+
+    #[test]
+    fn the_next_connection_resends_or_releases_what_was_retained() {
+        let mut first = Deliveries::new(4, false);
+        assert_eq!(sent(first.offer(at(FOO + 1, 1), 1, b"ack")), id(103));
+        assert_eq!(load(&mut first, &[1, 2, 3, 9]).0, [1, 0, 102, 2, 0, 104, 3, 0, 105]);
+        first.received(id(102));
+
+        // The third message has been replaced meanwhile.
+        let mut second = Deliveries::new(4, false);
+        second.retained = Tracker::resume(first.retained.progress().unwrap());
+        assert_eq!(load(&mut second, &[1, 2, 9]), (vec![2, 0, 104, 9, 0, 110], vec![id(105)]));
+        second.received(id(104));
+        second.release(id(110), b"stored");
+        assert!(second.retained.take_finished().is_empty());
+        second.completed(id(105));
+        assert_eq!(second.retained.take_finished(), [FOO]);
+        assert_eq!(second.retained.progress(), None);
+    }
+
     #[test]
     fn the_time_in_the_queue_counts_against_the_expiry_interval() {
         let mut deliveries = Deliveries::new(1, true);
@@ -606,5 +726,22 @@ mod tests {
             assert_eq!(deliveries.offer(source, 3, b"ack"), Offer::Known, "{earlier}");
             assert!(!deliveries.take_waiting(&mut Vec::new(), 0), "{earlier}");
         }
+    }
+
+    /// A client reserved nearly all ids, and a shard scanned them for each delivery.
+    #[test]
+    fn unsolicited_pubrecs_reserve_no_more_than_a_window() {
+        let mut deliveries = Deliveries::new(10, false);
+        assert!((1..1_000).all(|number| deliveries.received(id(number)).is_none()));
+        let source = at(0, 0);
+        for attempt in 1..=2 {
+            assert_eq!(deliveries.offer(source, attempt, b"ack"), Offer::Send(id(11)));
+        }
+
+        assert!(deliveries.received(id(11)).is_some());
+        assert_eq!(deliveries.offer(source, 3, b"ack"), Offer::Known);
+        deliveries.completed(id(11));
+        assert!(deliveries.displaced.is_empty());
+        assert_eq!(deliveries.used.next_free(1), Some(id(11)));
     }
 }

@@ -15,15 +15,14 @@ use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{
     MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED, level_above, staging_prefix,
 };
-use crate::connections::mqtt::record::{ConsumerSettings, Mqtt5, Record, subscription_key};
+use crate::connections::mqtt::pending_retained::Snapshot;
+use crate::connections::mqtt::record::{
+    ConsumerSettings, FILTER_OVERHEAD_BYTES, MAX_FILTER_BYTES, Mqtt5, Record, subscription_key,
+};
 use jetstream::config::DeliverPolicy;
 use jetstream::util::time::DateTime;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// The filters that a session's record may hold. Every change loads and stores the whole record, on
-/// the one thread that serves the sessions of all accounts.
-const MAX_FILTER_BYTES: usize = 1 << 20;
-/// What a filter counts besides its text.
-const FILTER_OVERHEAD_BYTES: usize = 32;
 /// How often a CONNECT starts again because the record changed under it, as it does when the server
 /// of the previous connection stores the session's expiry or ends it.
 const MAX_CONFLICTS: u8 = 8;
@@ -70,10 +69,13 @@ pub(super) struct Flow {
     /// The sequence of the record that was loaded or stored last.
     sequence: u64,
     present: bool,
-    /// The server of the previous connection was asked to settle its will.
+    /// The server of the previous connection was asked to close it.
     has_requested_takeover: bool,
     conflicts: u8,
     needed: Vec<Needed>,
+    /// The index in `needed` under which each consumer is requested, by name. A packet may repeat a
+    /// filter any number of times.
+    requested: BTreeMap<String, usize>,
     /// Stream and name of the new consumers, which nobody owns until the record is stored.
     created: Vec<(&'static str, String)>,
     granted: Vec<Granted>,
@@ -98,6 +100,12 @@ fn resumes(connect: &Connect, record: &Record, now: u64) -> bool {
     !connect.start_clean && !record.clean && !record.mqtt5.is_expired(now)
 }
 
+/// Whether the previous connection must have ended before this CONNECT is accepted.
+fn needs_takeover(connect: &Connect, record: &Record, now: u64) -> bool {
+    let has_deliveries = record.yields && !record.cons.is_empty();
+    record.mqtt5.has_will || (has_deliveries && resumes(connect, record, now))
+}
+
 /// Whether a record was refused because another one was stored since it was loaded.
 fn is_conflict(failure: &Failure) -> bool {
     failure.is(code::WRONG_LAST_SEQUENCE) || failure.is(code::WRONG_LAST_SEQUENCE_PENDING)
@@ -118,6 +126,7 @@ impl Flow {
             has_requested_takeover: false,
             conflicts: 0,
             needed: Vec::new(),
+            requested: BTreeMap::new(),
             created: Vec::new(),
             granted: Vec::new(),
             found: Vec::new(),
@@ -135,7 +144,7 @@ impl Flow {
         self.is_ready = true;
     }
 
-    /// The server of the previous connection has settled its will, or is not waited for any longer.
+    /// The server of the previous connection has closed it, or is not waited for any longer.
     pub(super) fn took_over(&mut self) {
         if self.stage == JobPhase::TakingOver {
             self.load_again();
@@ -232,6 +241,7 @@ impl Flow {
                     needed.refused = Some(failure.to_string());
                 }
             }
+            Purpose::LastRetained(filter) => self.retaining.found_last(filter, response),
             Purpose::List(filter) => self.retaining.listed(filter, response),
             Purpose::Retained(filter) => {
                 if let Some(text) = self.retaining.loaded(filter, response, context) {
@@ -267,7 +277,7 @@ impl Flow {
             return self.fail("loading session record: invalid answer".to_owned());
         };
         self.sequence = message.seq;
-        match Record::decode(&message.payload()) {
+        match Record::decode(&message.payload(), self.hash) {
             Ok(record) => self.record = Some(record),
             Err(error) => {
                 let at = message.seq;
@@ -309,6 +319,7 @@ impl Flow {
                 }
                 Task::Adopt { sequence } => self.adopt(*sequence, context),
                 Task::Restore { since } => self.restore(*since, context),
+                Task::SaveRetained => self.save_retained(session, context),
                 Task::Confirm => self.confirm(session, context),
                 Task::Left(_) => FlowStep::Done,
             }
@@ -336,6 +347,7 @@ impl Flow {
             Task::Subscribe(_) | Task::Unsubscribe(_) if session.connection != Some(connection) => {
                 return Some(FlowStep::Done);
             }
+            Task::SaveRetained if session.retained.is_none() => return Some(FlowStep::Done),
             Task::Subscribe(subscribe) if !subscribe.recorded => {
                 self.granted = vec![Granted::default(); subscribe.filters.len()];
                 self.stage = JobPhase::Saved;
@@ -392,7 +404,8 @@ impl Flow {
                 }
 
                 if self.has_moved(context)
-                    && let Some(record) = self.record.as_ref().filter(|it| it.mqtt5.has_will)
+                    && let Some(record) = &self.record
+                    && needs_takeover(connect, record, context.now)
                     && !self.has_requested_takeover
                 {
                     self.has_requested_takeover = true;
@@ -404,6 +417,7 @@ impl Flow {
                     return FlowStep::TakesOver;
                 }
 
+                self.apply_retained(session, context);
                 self.prepare(connect, context);
                 self.stage = JobPhase::Prepared;
                 FlowStep::Continue
@@ -421,7 +435,10 @@ impl Flow {
                 session.is_watched = self.record.as_ref().is_some_and(|record| record.watched);
                 session.settle_will(self.present, context);
                 let restored = self.restored(context.settings.consumers);
-                context.notify(connection, Outcome::Connected { present: self.present, restored });
+                session.retained = None;
+                let retained = self.record.take().map(|it| it.retained).unwrap_or_default();
+                let present = self.present;
+                context.notify(connection, Outcome::Connected { present, restored, retained });
                 FlowStep::Done
             }
         }
@@ -459,6 +476,7 @@ impl Flow {
         record.origin.clone_from(&context.settings.server);
         record.id = connect.client_id.to_string();
         record.clean = connect.ends;
+        record.yields = !connect.ends;
         record.watched = context.settings.hosting == Hosting::Cluster
             && (connect.ends || connect.expiry.is_some());
         record.mqtt5.expiry = connect.expiry;
@@ -469,7 +487,7 @@ impl Flow {
 
     /// Logs that a lost consumer could not be created again.
     fn warn_of_lost(&mut self, id: &str, context: &mut SessionContext) {
-        let needed = std::mem::take(&mut self.needed);
+        let needed = self.take_needed();
         if let Some(failure) = needed.into_iter().find_map(|needed| needed.refused) {
             let text = format!("Unable to restore a consumer of session {id:?}: {failure}");
             context.effect(Effect::Log(super::Level::Warn, text));
@@ -486,9 +504,12 @@ impl Flow {
             let request = api::delete_consumer(RELEASES, &consumer.durable_name);
             self.ask(context, Purpose::Remove, request);
         }
-        // A packet id of the new session must not find the message of an old one.
-        let staged = format!("{}*", staging_prefix(&record.id));
-        self.ask(context, Purpose::Remove, api::purge(STAGED, &staged));
+        // A packet id of the new session must not find the message of an old one. A forged record
+        // may have the client id of another session.
+        if IdHash::of(&record.id) == self.hash {
+            let staged = format!("{}*", staging_prefix(&record.id));
+            self.ask(context, Purpose::Remove, api::purge(STAGED, &staged));
+        }
     }
 
     fn save(&mut self, context: &mut SessionContext) {
@@ -539,10 +560,31 @@ impl Flow {
         config: ConsumerConfig,
         stream: &'static str,
     ) {
-        let request = api::create_consumer(stream, &config);
-        let at = self.needed.len();
+        if let Some(at) = self.first_request(&config) {
+            self.ask(context, Purpose::Create(at), api::create_consumer(stream, &config));
+        }
         self.needed.push(Needed { filter, sid, config, stream, is_new: true, refused: None });
-        self.ask(context, Purpose::Create(at), request);
+    }
+
+    /// Returns the index of the next needed consumer, unless that one is requested already.
+    fn first_request(&mut self, config: &ConsumerConfig) -> Option<usize> {
+        let at = self.needed.len();
+        let first = *self.requested.entry(config.durable_name.clone()).or_insert(at);
+        (first == at).then_some(at)
+    }
+
+    /// Takes the needed consumers. A repeated one has the result of its one request.
+    fn take_needed(&mut self) -> Vec<Needed> {
+        let requested = std::mem::take(&mut self.requested);
+        let mut all: Vec<Needed> = Vec::new();
+        for mut needed in std::mem::take(&mut self.needed) {
+            let at = requested.get(&needed.config.durable_name);
+            if let Some(first) = at.and_then(|at| all.get(*at)) {
+                needed.refused.clone_from(&first.refused);
+            }
+            all.push(needed);
+        }
+        all
     }
 
     /// Creates a consumer of the record again if it is gone. It is looked up first, because in a
@@ -555,9 +597,7 @@ impl Flow {
         config: ConsumerConfig,
         stream: &'static str,
     ) {
-        // A packet may repeat a filter any number of times.
-        if !self.needed.iter().any(|needed| needed.config.durable_name == config.durable_name) {
-            let at = self.needed.len();
+        if let Some(at) = self.first_request(&config) {
             let request = api::consumer_info(stream, &config.durable_name);
             self.ask(context, Purpose::Verify(at), request);
         }
@@ -583,10 +623,25 @@ impl Flow {
         match self.stage {
             JobPhase::Loaded => {
                 self.create_consumers(subscribe, context);
+                let lasts = self.record.as_ref().is_some_and(|record| !record.clean);
+                for (at, (wanted, granted)) in
+                    subscribe.filters.iter().zip(&self.granted).enumerate()
+                {
+                    if lasts && wanted.retained && wanted.qos > 0 && granted.refused.is_none() {
+                        self.retaining.look_up_last(at, &wanted.filter);
+                    }
+                }
                 self.stage = JobPhase::Prepared;
                 FlowStep::Continue
             }
             JobPhase::Prepared => {
+                // The consumers exist by now, and get what is published after these lookups.
+                while let Some((purpose, request)) = self.retaining.next_lookup(self.open) {
+                    self.ask(context, purpose, request);
+                }
+                if self.open > 0 {
+                    return FlowStep::Continue;
+                }
                 if self.record_subscriptions(&subscribe.filters, context) {
                     self.save(context);
                 } else {
@@ -628,7 +683,9 @@ impl Flow {
         let mut budget =
             ConsumerBudget::beside(record.cons.values().chain(&record.pubrel).chain(&shared));
         let size = |key: &String| key.len() + FILTER_OVERHEAD_BYTES;
-        let mut bytes: usize = record.subs.keys().chain(record.mqtt5.shared.keys()).map(size).sum();
+        let mut bytes = record.filter_bytes();
+        let mut sids: BTreeSet<String> = BTreeSet::new();
+        let release_consumer = self.hash.release_consumer();
 
         for (at, wanted) in filters.iter().enumerate() {
             let refuse = |flow: &mut Flow, text: String| {
@@ -672,7 +729,7 @@ impl Flow {
                 continue;
             }
 
-            let awaits_release = self.needed.iter().any(|needed| needed.filter.is_none());
+            let awaits_release = self.requested.contains_key(&release_consumer);
             let needs_release = wanted.qos == 2 && !awaits_release;
             if needs_release && let Some(config) = &record.pubrel {
                 self.verify(context, None, String::new(), config.clone(), RELEASES);
@@ -690,10 +747,10 @@ impl Flow {
             }
 
             for (sid, subject) in parts(&wanted.filter) {
-                let twice = self.needed.iter().any(|needed| needed.sid == sid);
                 if let Some(config) = record.cons.get(&sid) {
+                    sids.insert(sid.clone());
                     self.verify(context, Some(at), sid, config.clone(), MESSAGES);
-                } else if !twice {
+                } else if !sids.contains(&sid) {
                     let own = match budget.admit(max_ack_pending) {
                         Ok(max_ack_pending) => ConsumerSettings { max_ack_pending, ..settings },
                         Err(text) => {
@@ -703,6 +760,7 @@ impl Flow {
                     };
                     let names = [context.name(), context.name()];
                     let config = own.messages(self.hash, names, &subject);
+                    sids.insert(sid.clone());
                     self.need(context, Some(at), sid, config, MESSAGES);
                 }
             }
@@ -719,7 +777,7 @@ impl Flow {
     ) -> bool {
         let Some(mut record) = self.record.take() else { return false };
         let before = record.clone();
-        let needed = std::mem::take(&mut self.needed);
+        let needed = self.take_needed();
 
         // A filter is refused if any of its consumers is. QoS 2 also needs the PUBREL consumer.
         let release_refused = needed.iter().find(|needed| needed.filter.is_none());
@@ -780,9 +838,59 @@ impl Flow {
             }
         }
 
+        self.record_snapshots(&mut record, filters, context);
         let changed = record != before;
         self.record = Some(record);
         changed
+    }
+
+    /// Gives the filters that match retained messages new snapshots, in place of former ones.
+    fn record_snapshots(
+        &mut self,
+        record: &mut Record,
+        filters: &[RequestedFilter],
+        context: &mut SessionContext,
+    ) {
+        let snapshots = &mut record.retained.snapshots;
+        for (at, (wanted, granted)) in filters.iter().zip(&mut self.granted).enumerate() {
+            if granted.refused.is_some() || wanted.group.is_some() {
+                continue;
+            }
+            if let Some(last) = self.retaining.last_sequence(at).filter(|last| *last > 0) {
+                let snapshot = Snapshot { id: context.snapshot_id(), last };
+                granted.snapshot = Some(snapshot);
+                snapshots.insert(wanted.filter.clone(), snapshot);
+            } else if wanted.retained || wanted.qos == 0 {
+                snapshots.remove(&wanted.filter);
+            }
+        }
+    }
+
+    /// Applies what the connection has reported of its retained messages to the loaded record.
+    /// Returns whether that has changed.
+    fn apply_retained(&mut self, session: &Session, context: &SessionContext) -> bool {
+        if self.has_moved(context) {
+            return false;
+        }
+        match (&mut self.record, &session.retained) {
+            (Some(record), Some(update)) => record.retained.apply(update),
+            _ => false,
+        }
+    }
+
+    /// Serves [`Task::SaveRetained`]. After a failure, the next connection repeats messages.
+    fn save_retained(&mut self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
+        if self.stage == JobPhase::Saved {
+            session.sequence = self.sequence;
+            return FlowStep::Done;
+        }
+        let has_changed = self.apply_retained(session, context);
+        session.retained = None;
+        if !has_changed {
+            return FlowStep::Done;
+        }
+        self.save(context);
+        FlowStep::Continue
     }
 
     fn retain(&mut self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
@@ -803,7 +911,8 @@ impl Flow {
         }
         match self.retaining.take_batch(self.open) {
             Some((messages, done)) => {
-                context.notify(connection, Outcome::Retained { messages, done });
+                let has_failed = self.retaining.has_failed;
+                context.notify(connection, Outcome::Retained { messages, done, has_failed });
                 if done { FlowStep::Done } else { FlowStep::Continue }
             }
             None => FlowStep::Continue,
@@ -832,6 +941,7 @@ impl Flow {
                 let qos = record.subs.remove(filter).or_else(|| record.mqtt5.shared.remove(filter));
                 self.found.push(qos.is_some());
                 record.mqtt5.options.remove(filter);
+                record.retained.snapshots.remove(filter);
                 for (sid, _) in parts(filter) {
                     if let Some(consumer) = record.cons.remove(&sid) {
                         let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
@@ -934,6 +1044,9 @@ impl Flow {
             }
             JobPhase::Prepared => {
                 session.settle_will(resumes, context);
+                if self.apply_retained(session, context) {
+                    self.save(context);
+                }
                 for stream in [MESSAGES, RETAINED] {
                     self.ask(context, Purpose::Barrier, api::stream_info(stream));
                 }

@@ -1,6 +1,7 @@
 //! Sessions beside a model of JetStream that has the streams, and nothing else.
 
 use super::*;
+use crate::connections::mqtt::record::MAX_CONSUMERS;
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -132,11 +133,17 @@ impl Streams {
             ["STREAM", "PURGE", _] => json!({"success": true, "purged": 0}),
             ["STREAM", "MSG", "GET", name] => {
                 let last = body["last_by_subj"].as_str().unwrap();
-                match self.messages.get(name).map(|messages| messages.get(last)) {
+                let found = self.messages.get(name).map(|messages| {
+                    let matching = messages.iter().filter(|(subject, _)| {
+                        ::sublist::subject::match_literal(subject.as_bytes(), last.as_bytes())
+                    });
+                    messages.get_key_value(last).or_else(|| matching.max_by_key(|(_, it)| it.0))
+                });
+                match found {
                     None => refusal(10059),
                     Some(None) => refusal(10037),
-                    Some(Some((sequence, header, payload))) => json!({"message": {
-                        "subject": last,
+                    Some(Some((subject, (sequence, header, payload)))) => json!({"message": {
+                        "subject": subject,
                         "seq": sequence,
                         "hdrs": BASE64.encode(header),
                         "data": BASE64.encode(payload),
@@ -329,7 +336,7 @@ impl World {
     /// Whether the last CONNECT has found a session, and its subscriptions.
     fn present(&mut self) -> (bool, Vec<Restored>) {
         match self.last() {
-            Outcome::Connected { present, restored } => (present, restored),
+            Outcome::Connected { present, restored, .. } => (present, restored),
             other => panic!("{other:?}"),
         }
     }
@@ -481,6 +488,22 @@ fn a_client_on_another_server_takes_the_session() {
 }
 
 #[test]
+fn a_session_with_consumers_is_resumed_after_its_former_server_has_yielded() {
+    for (qos, clean, waits) in [(1, false, true), (0, false, false), (1, true, false)] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        world.subscribe(1, "sub", &[("a", qos)]);
+        world.replace_server(Settings { server: "SERVER01".to_owned(), ..settings() });
+        world.told();
+        world.connect(2, "sub", clean);
+        assert_eq!((world.takeovers.len(), world.told.is_empty()), (usize::from(waits), waits));
+        world.sessions.takeover(IdHash::of("sub"), Takeover::Done, world.now);
+        world.run();
+        assert_eq!(world.present().0, !clean);
+    }
+}
+
+#[test]
 fn two_ids_with_one_hash_do_not_share_a_session() {
     let mut world = World::new();
     world.connect(1, "dev-4c2270688888", false);
@@ -490,6 +513,51 @@ fn two_ids_with_one_hash_do_not_share_a_session() {
     assert!(matches!(world.last(), Outcome::Collision(_)));
     world.leave(2, "dev-82a4e82bc51a", Leave { ends: true, ..Leave::default() });
     assert!(world.streams.record("dev-4c2270688888").is_some());
+}
+
+#[test]
+fn unacknowledged_retained_messages_outlast_every_end_of_a_connection() {
+    for end in ["leave", "takeover", "remote takeover", "kill"] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        for subject in ["$MQTT.rmsgs.a", "$MQTT.rmsgs.a.b"] {
+            world.streams.store(subject, b"NATS/1.0\r\nNmqtt-RFlags:3\r\n\r\n", b"x");
+        }
+        let last = world.streams.sequence;
+        world.subscribe(1, "sub", &[("a.>", 1), ("a", 0), ("none", 1)]);
+        let snapshot = world.granted()[0].snapshot.unwrap();
+        assert_eq!(snapshot.last, last);
+
+        let mut progress = Progress { acked: vec![(snapshot.id, last)], held: Vec::new() };
+        let leave = Leave { retained: Some(progress.clone()), ..Leave::default() };
+        match end {
+            "leave" => world.leave(1, "sub", leave),
+            "takeover" => {
+                world.connect(2, "sub", false);
+                world.leave(1, "sub", leave);
+            }
+            "remote takeover" => {
+                let request = Takeover::Request { server: "SERVER01".to_owned(), resumes: true };
+                world.sessions.takeover(IdHash::of("sub"), request, world.now);
+                world.run();
+                // The record and the two barriers, but no later job.
+                world.requests_left = 3;
+                world.leave(1, "sub", leave);
+                assert_eq!(world.takeovers, [Takeover::Done]);
+            }
+            _ => progress = Progress::default(),
+        }
+        if end != "takeover" {
+            world.replace_server(settings());
+            world.connect(2, "sub", false);
+        }
+
+        let Outcome::Connected { retained, .. } = world.last() else { panic!("{end}") };
+        let snapshots = BTreeMap::from([("a.>".to_owned(), snapshot)]);
+        assert_eq!(retained, PendingRetained { snapshots, progress }, "{end}");
+        world.command(2, "sub", Work::AckedRetained(vec![snapshot.id]));
+        assert!(world.streams.record("sub").unwrap()["retained"].is_null(), "{end}");
+    }
 }
 
 #[test]
@@ -509,7 +577,7 @@ fn retained_messages_come_in_parts_until_the_last() {
     let mut parts = 0;
     let mut ended = false;
     for (_, outcome) in world.told() {
-        if let Outcome::Retained { messages, done } = outcome {
+        if let Outcome::Retained { messages, done, .. } = outcome {
             assert!(!ended);
             ended = done;
             parts += 1;
@@ -557,7 +625,7 @@ fn subscriptions_are_refused_one_by_one() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     // Shared subscriptions count too, and leave room for three consumers.
-    let filters = (3..budget::MAX_CONSUMERS).map(|n| RequestedFilter {
+    let filters = (3..MAX_CONSUMERS).map(|n| RequestedFilter {
         filter: n.to_string(),
         qos: 1,
         options: StoredOptions::default(),
@@ -1049,7 +1117,7 @@ fn a_connect_waits_for_the_server_with_the_will_and_survives_its_last_write() {
 #[test]
 fn a_kill_at_any_request_leaves_no_consumer_without_a_session() {
     for clean in [true, false] {
-        for requests in 0..8 {
+        for requests in 0..10 {
             let mut world = World::new();
             world.connect(1, "sub", clean);
             world.subscribe(1, "sub", &[("old", 2 - u8::from(clean))]);
@@ -1186,4 +1254,65 @@ fn a_sweep_reads_one_message_at_a_time_and_waits_for_its_jobs() {
     }
     world.run();
     assert_eq!(world.streams.messages["$MQTT_sess"].len(), 1);
+}
+
+/// Every job that loads a record once passed its consumers and its client id on to JetStream.
+#[test]
+fn no_job_acts_on_what_is_forged_in_a_record() {
+    let hash = IdHash::of("sub");
+    let name = format!("{hash}_D");
+    let consumer = |name: &str| {
+        json!({
+            "durable_name": name, "deliver_subject": "$MQTT.sub.S", "mem_storage": true,
+            "filter_subject": "forged", "metadata": {"dead_letter_subject": "forged"},
+        })
+    };
+    for job in ["resume", "subscribe", "restore", "unsubscribe", "clean", "expire"] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        if !job.ends_with("subscribe") {
+            world.leave(1, "sub", Leave::default());
+        }
+        let mut record = json!({
+            "id": "sub", "subs": {"a": 2, "b": 1}, "pubrel": consumer("forged"),
+            "cons": {"a": consumer(&name), "b": consumer("forged")},
+        });
+        if job == "expire" {
+            record["id"] = json!("another");
+            record["mqtt5"] = json!({"expires_at": 1});
+        }
+        world.streams.store(&format!("$MQTT.sess.{hash}"), b"", record.to_string().as_bytes());
+
+        match job {
+            "resume" | "clean" => world.connect(2, "sub", job == "clean"),
+            "subscribe" => world.subscribe(1, "sub", &[("a", 2), ("b", 1)]),
+            "unsubscribe" => {
+                world.command(1, "sub", Work::Unsubscribe(vec!["a".into(), "b".into()]))
+            }
+            _ => _ = world.replace_server(settings()),
+        }
+        let done = json!([world.streams.requested, world.streams.consumers]).to_string();
+        assert!(done.contains(&name) && !done.contains("forged"), "{job}: {done}");
+        assert_eq!(done.contains("STREAM.PURGE"), job == "clean", "{job}");
+    }
+}
+
+#[test]
+fn a_repeated_filter_takes_one_request_and_shares_its_result() {
+    for group in [None, Some("group".to_owned())] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        let (filter, options) = ("a".to_owned(), StoredOptions::default());
+        let filters = vec![RequestedFilter { filter, qos: 1, options, retained: false, group }; 50];
+        let work = Work::Subscribe(Subscribe { filters, recorded: true, receive_maximum: 1 });
+        world.command(1, "sub", work.clone());
+        world.told();
+
+        world.streams.consumers.clear();
+        world.streams.refuses = Some("CONSUMER.DURABLE.CREATE");
+        world.command(1, "sub", work);
+        assert!(world.granted().iter().all(|granted| granted.refused.is_some()));
+        let creations = world.streams.requested.iter().filter(|it| it.contains("DURABLE.CREATE"));
+        assert_eq!(creations.count(), 2);
+    }
 }
