@@ -1,6 +1,7 @@
 //! A tenant sends messages that one part of a server could check in one form and another part use in
 //! another: two subjects, malformed headers, routing prefixes and internal subjects.
 
+mod mqtt;
 mod servers;
 mod ways;
 

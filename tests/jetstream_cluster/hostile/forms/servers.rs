@@ -8,6 +8,7 @@ use crate::hostile::connection::Connection;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::time::Duration;
+use support::mqtt_wire::{Device, Hello};
 
 /// The servers that the tenant connects to.
 pub const ENTRIES: [usize; 2] = [0, 1];
@@ -84,6 +85,16 @@ impl Servers {
 
     pub fn login(&self, n: usize, user: &str) -> Connection {
         Connection::login(self.cluster[n].address(), user)
+    }
+
+    /// An MQTT client of server `n` that has got its session.
+    pub fn device(&self, n: usize, hello: &Hello) -> Device {
+        eventually("an MQTT session", || {
+            let mut device = Device::open(&self.cluster[n]);
+            device.send(hello.packet());
+            let accepted = device.packet().filter(|(_, body)| body[1] == 0);
+            accepted.map(|_| device).ok_or(String::new())
+        })
     }
 
     /// A leafnode connection of a server with that id.

@@ -1,11 +1,11 @@
 //! Every way in which a tenant can have a payload published on a subject of its choice.
 
 use super::servers::{Servers, on_server};
-use crate::harness::{error_code, eventually};
+use crate::harness::error_code;
 use crate::hostile::connection::Socket;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
-use support::mqtt_wire::{Device, Hello, packet};
+use support::mqtt_wire::{Hello, packet};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
@@ -61,12 +61,7 @@ impl Way {
                 client.flush();
             }
             Way::Mqtt => {
-                let mut device = eventually("an MQTT session", || {
-                    let mut device = Device::open(&servers.cluster[entry]);
-                    device.send(Hello::clean("").packet());
-                    let accepted = device.packet().filter(|(_, body)| body[1] == 0);
-                    accepted.map(|_| device).ok_or(String::new())
-                });
+                let mut device = servers.device(entry, &Hello::clean(""));
                 let publish =
                     device.publish_packet(&to.replace('.', "/"), 0, 0, &[], body.as_bytes());
                 let ping = packet(0xc0, &[]);
