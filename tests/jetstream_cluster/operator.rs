@@ -1,12 +1,17 @@
 //! Clusters in operator mode: tiers, new claims, expiry, and servers without JetStream.
 
-use crate::harness::{Client, Cluster, Layout, assert_contains, assert_error, error_code, merged};
+use crate::harness::{
+    Client, Cluster, Layout, assert_contains, assert_error, error_code, eventually, merged,
+};
 use crate::super_cluster::outages::assert_interest_only_after_reconnects;
 use crate::super_cluster::{durable, in_region, plan, try_create, wait_until_in};
 use nats_server::base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
 use std::sync::atomic::Ordering;
 use support::realm::{Realm, Tenant, now};
+
+/// A directory whose periodic synchronisation no test lives to see.
+const FULL: &str = "type: full, interval: \"1h\"";
 
 fn limits(bytes: i64, streams: i64, consumers: i64) -> JetStreamLimits {
     JetStreamLimits {
@@ -33,8 +38,8 @@ fn start_with_directories(cluster: &mut Cluster, realm: &Realm, tenant: &Tenant)
     let head = realm.head().replace("debug: true", "");
     cluster.layout.accounts = head.clone() + &realm.preload(&[&realm.system, tenant]);
     for node in &mut cluster.nodes {
-        node.extra +=
-            &format!("resolver {{ type: full, dir: {:?} }}", node.store.path().join("jwt"));
+        let dir = node.store.path().join("jwt");
+        node.extra += &format!("resolver {{ {FULL}, dir: {dir:?} }}");
     }
     cluster.start_all();
     cluster.layout.accounts = head;
@@ -301,5 +306,46 @@ fn an_expired_account_leaves_servers_healthy_after_a_restart_and_can_be_renewed(
         (0..size).for_each(|n| cluster.reload(n));
         let mut client = cluster.client(0);
         assert_eq!(client.fetch("S", "c").text(), "kept");
+    }
+}
+
+/// A revoked user was let in for a minute; by a cache or a whole cluster, until the next push.
+#[test]
+fn servers_that_were_away_fetch_the_revocation_that_they_missed() {
+    for (sizes, resolver, restarts) in [
+        (vec![2], FULL, true),
+        (vec![2], FULL, false),
+        (vec![2], "type: cache", true),
+        (vec![1, 2], FULL, true),
+    ] {
+        let (realm, mut tenant) = (Realm::new(), Tenant::new("T"));
+        let layout = Layout { sizes, proxied: !restarts, ..Layout::of(0) };
+        let mut cluster = Cluster::plan(layout.signed(&realm, &tenant));
+        cluster.nodes.iter_mut().for_each(|node| node.has_jetstream = false);
+        start_with_directories(&mut cluster, &realm, &tenant);
+        let (user, away) = (tenant.user(), 1..cluster.nodes.len());
+        user.accepted(&cluster[1]);
+        if restarts {
+            away.clone().for_each(|n| cluster.kill(n));
+        } else {
+            cluster.partition(&[0]);
+        }
+        cluster.wait_for_monitor(0, "/routez", json!({ "num_routes": 0 }));
+
+        // Claims of the same second count as the same.
+        tenant.claims.account.revocations.insert(user.id(), now());
+        let token = tenant.claims.encode(&realm.operator, now() + 1).expect("claims");
+        let response = cluster.system(0).request("$SYS.REQ.CLAIMS.UPDATE", &token).json();
+        assert_contains(&response, json!({ "data": { "code": 200 } }));
+
+        cluster.nodes[1].extra = cluster.nodes[1].extra.replace(FULL, resolver);
+        cluster.heal();
+        cluster.start_all();
+        for n in away {
+            eventually("the refusal of the user", || match user.login(&cluster[n]).try_line() {
+                Some(line) if line.contains("Authorization Violation") => Ok(()),
+                line => Err(format!("{resolver}, server {n}: {line:?}")),
+            });
+        }
     }
 }

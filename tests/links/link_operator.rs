@@ -442,7 +442,7 @@ fn interest_of_a_gateway_does_not_wait_for_its_account() {
     signed.topology.run(
         r#"listen P
         start A gateway=A:B/P {%trust %preload, resolver { type: cache, dir: jwts, timeout: "60s" }}
-        sub silent A/%sys $SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP
+        sub silent A/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.LOOKUP
         accept g P {"gateway":"B","server_id":"G","gateway_iom":true}
         g~ CONNECT
         g> RS+ %X job q 0

@@ -390,6 +390,7 @@ impl LinkState {
         // The handshake took about one round trip, which is all that is known until the first PONG.
         link.shown.set_round_trip(self.heartbeat.round_trip().unwrap_or(self.started.elapsed()));
         self.server.core().links.add(link.clone());
+        self.server.core().synchronise_claims(link);
         self.link = Some(link.clone());
         self.input_budget.set(u64::MAX);
         self.start_pings(io);

@@ -69,6 +69,9 @@ pub trait AccountFetcher: Send + Sync {
     /// Fetches an account and calls `done` on another thread. Returns `false` if the server is
     /// stopping.
     fn fetch(&self, account: String, done: Done) -> bool;
+
+    /// Has other servers asked soon for claims that this one has missed. Does not wait.
+    fn synchronise(&self);
 }
 
 /// Decides about an attempt in operator mode. `trusted_proxy` means that a trusted proxy vouches

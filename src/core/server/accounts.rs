@@ -5,7 +5,8 @@ use crate::base::config::options::Options;
 use crate::core::account::{Account, Accounts, Pairs};
 use crate::core::auth::callout::CalloutRequest;
 use crate::core::auth::jwt_user::Done;
-use crate::core::peers::ClientShared;
+use crate::core::delivery::Kind;
+use crate::core::peers::{ClientShared, Link};
 use jetstream::reserved::Sender;
 use parser::compat::quote::quoted;
 use std::sync::Arc;
@@ -95,6 +96,16 @@ impl ServerCore {
     /// Fetches an account and calls `done`. Returns `false` if the server fetches no accounts.
     pub fn fetch_account_then(&self, account: String, done: Done) -> bool {
         self.hooks.accounts.get().is_some_and(|fetcher| fetcher.fetch(account, done))
+    }
+
+    /// Fetches the claims that were pushed while a link, which has just opened, was missing. A hub
+    /// does not for its leafnodes: they may be thousands, and come and go.
+    pub(crate) fn synchronise_claims(&self, link: &Link) {
+        let Some(fetcher) = self.hooks.accounts.get() else { return };
+        let is_system = self.accounts.system().is_some_and(|it| it.name == link.shown.account);
+        if link.kind != Kind::Leaf || (is_system && !link.shown.accepted) {
+            fetcher.synchronise();
+        }
     }
 
     /// Asks an authorization service about a connection, which gets [`Notice::CalloutReplied`].

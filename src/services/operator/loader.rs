@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 
 mod loading;
 mod requests;
+mod synchronisation;
 
 /// Claims that were applied this recently are not fetched again.
 const REFETCH_AFTER: Duration = Duration::from_secs(1);
@@ -59,6 +60,8 @@ pub enum Command {
     Fetched(String, Result<String, String>),
     /// JetStream has applied the accounts of that load.
     Settled(u64),
+    /// A link has opened to a server that may have newer claims.
+    Synchronise,
 }
 
 /// Applies claims to accounts.
@@ -173,11 +176,11 @@ struct AccountLoader {
     deleted: BTreeMap<String, String>,
     next_bootstrap: Option<Instant>,
     next_check: Option<Instant>,
-    next_sync: Option<Instant>,
+    sync: synchronisation::Schedule,
     /// The sequence number of the last `server` block sent.
     sequence: u64,
     /// The reply subject for synchronisation requests.
-    pack_inbox: String,
+    sync_inbox: String,
     packing: VecDeque<Packing>,
 }
 
@@ -218,9 +221,9 @@ pub(crate) fn start(
             deleted: BTreeMap::new(),
             next_bootstrap: bootstraps.then(Instant::now),
             next_check: None,
-            next_sync: None,
+            sync: synchronisation::Schedule::default(),
             sequence: 0,
-            pack_inbox: String::new(),
+            sync_inbox: String::new(),
             packing: VecDeque::new(),
         };
         loader.run(&subscribed);
@@ -288,7 +291,7 @@ impl AccountLoader {
             Instant::now() + Duration::from_secs(seconds)
         });
         let late = self.loading.deadline();
-        let others = [self.next_bootstrap, self.next_check, self.next_sync, late];
+        let others = [self.next_bootstrap, self.next_check, self.sync.deadline(), late];
         others.into_iter().flatten().chain(due).min()
     }
 
@@ -308,7 +311,7 @@ impl AccountLoader {
         if is_due(self.next_check) {
             self.expire_directory(now, instant);
         }
-        if is_due(self.next_sync) {
+        if is_due(self.sync.deadline()) {
             self.synchronise(instant);
         }
         if is_due(self.loading.deadline()) {
@@ -378,6 +381,7 @@ impl AccountLoader {
             },
             Command::Fetched(account, fetched) => self.fetched(&account, fetched),
             Command::Settled(load) => self.settled(load),
+            Command::Synchronise => self.sync.hurry(Instant::now()),
             Command::Reload { preloaded, resolver, done } => {
                 if let Some(resolver) = resolver {
                     self.set_resolver(resolver);
@@ -393,12 +397,11 @@ impl AccountLoader {
         let now = Instant::now();
         let Some(directory) = self.resolver.directory() else {
             self.next_check = None;
-            self.next_sync = None;
             return;
         };
 
         let check = u64::try_from(directory.check_interval()).unwrap_or(1);
-        self.next_sync = directory.interval.map(|interval| now + interval);
+        self.sync.advance(now, directory.interval);
         self.next_check = Some(now + Duration::from_secs(check));
     }
 
@@ -411,6 +414,7 @@ impl AccountLoader {
         self.subscriptions.drain(..).for_each(internal::Interest::end);
         self.subscribe();
         self.watch_directory();
+        self.sync.hurry(Instant::now());
     }
 
     fn reload(&mut self, preloaded: &BTreeMap<String, String>) {
@@ -576,6 +580,11 @@ impl AccountLoader {
 impl AccountFetcher for CommandQueue<Command> {
     fn fetch(&self, account: String, done: Done) -> bool {
         self.send(Command::Fetch { account, done }).is_ok()
+    }
+
+    fn synchronise(&self) {
+        // Sending fails only at shutdown.
+        let _ = self.send(Command::Synchronise);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Requests about the claims of accounts, on the system account.
 
 use super::loading::OnLoaded;
+use super::synchronisation::{PACK_SUBJECT, pack_subject_of};
 use super::{AccountLoader, Resolver, unix_now};
 use crate::base::jwt::{AccountClaims, decode_account, decode_generic};
 use crate::base::nkey::{self, KeyType};
@@ -27,6 +28,7 @@ const LIST: u64 = 6;
 const DELETE: u64 = 7;
 /// Replies to look-ups of this server.
 pub(super) const LOOKUP_REPLY: u64 = 8;
+const REFRESH_REPLY: u64 = 9;
 
 /// A pack request in progress, with the accounts still to send.
 pub(super) struct Packing {
@@ -52,12 +54,18 @@ impl AccountLoader {
             wanted.push(("$SYS.REQ.CLAIMS.UPDATE".to_owned(), None, UPDATE));
             wanted.push(("$SYS.REQ.CLAIMS.LIST".to_owned(), None, LIST));
             wanted.push(("$SYS.REQ.CLAIMS.DELETE".to_owned(), None, DELETE));
+            self.sync_inbox = reply_subject(self.server.core());
         }
         if matches!(self.resolver, Resolver::Full(_)) {
             wanted.push(("$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP".to_owned(), None, LOOKUP));
-            wanted.push(("$SYS.REQ.CLAIMS.PACK".to_owned(), Some("responder"), PACK));
-            self.pack_inbox = reply_subject(self.server.core());
-            wanted.push((self.pack_inbox.clone(), None, PACK_REPLY));
+            wanted.push((PACK_SUBJECT.to_owned(), Some("responder"), PACK));
+            let options = self.server.core().options();
+            if !options.gateway.name.is_empty() {
+                wanted.push((pack_subject_of(&options.gateway.name), Some("responder"), PACK));
+            }
+            wanted.push((self.sync_inbox.clone(), None, PACK_REPLY));
+        } else if matches!(self.resolver, Resolver::Cache(_)) {
+            wanted.push((self.sync_inbox.clone(), None, REFRESH_REPLY));
         }
 
         for (subject, queue, tag) in wanted {
@@ -78,6 +86,7 @@ impl AccountLoader {
             LIST => self.list_request(message),
             DELETE => self.delete_request(message),
             LOOKUP_REPLY => self.lookup_response(message),
+            REFRESH_REPLY => self.refresh_response(message),
             _ => {}
         }
     }
@@ -225,7 +234,7 @@ impl AccountLoader {
         ServerInfo::stamp(self.server.core(), self.sequence)
     }
 
-    fn send(&mut self, subject: &[u8], reply: &[u8], body: &[u8]) {
+    pub(super) fn send(&mut self, subject: &[u8], reply: &[u8], body: &[u8]) {
         let Some(system) = &self.system else { return };
         let message = Outgoing { subject, reply, body, ..Outgoing::default() };
         self.context.publisher.publish(system, &message);
@@ -282,28 +291,23 @@ impl AccountLoader {
         }
         let lines = String::from_utf8_lossy(message.body).into_owned();
         for line in lines.split('\n').filter(|line| !line.is_empty()) {
-            let Some(directory) = self.resolver.directory() else { return };
-            match directory.merge(line, unix_now()) {
-                Ok(None) => {}
-                Ok(Some(account)) => {
-                    // A failure is logged, and the remaining lines are still merged.
-                    let _ = self.apply_stored(&account, None);
-                }
-                Err(error) => {
-                    let text = "DirResolver - Merging resulted in error";
-                    log_error!(self.server.core().log, "{text}: {error}");
-                }
-            }
+            self.merge(line);
         }
+        self.sync.record_reply(Instant::now());
     }
 
-    /// Asks another server for its claims, unless their hash equals ours.
-    pub(super) fn synchronise(&mut self, now: Instant) {
+    /// Stores and applies a line `account|claims`, unless the stored claims are newer. A failure is
+    /// logged.
+    pub(super) fn merge(&mut self, line: &str) {
         let Some(directory) = self.resolver.directory() else { return };
-        self.next_sync = directory.interval.map(|interval| now + interval);
-        let hash = directory.hash();
-        let reply = self.pack_inbox.clone();
-        self.send(b"$SYS.REQ.CLAIMS.PACK", reply.as_bytes(), &hash);
+        match directory.merge(line, unix_now()) {
+            Ok(None) => {}
+            Ok(Some(account)) => _ = self.apply_stored(&account, None),
+            Err(error) => {
+                let text = "DirResolver - Merging resulted in error";
+                log_error!(self.server.core().log, "{text}: {error}");
+            }
+        }
     }
 
     fn list_request(&mut self, message: &Received<'_>) {
