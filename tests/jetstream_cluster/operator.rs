@@ -349,3 +349,33 @@ fn servers_that_were_away_fetch_the_revocation_that_they_missed() {
         }
     }
 }
+
+/// A cluster looked for the claims again after 30 s, and a single server only at a login.
+#[test]
+fn a_push_starts_the_streams_of_an_account_whose_claims_were_lost() {
+    for size in [1, 3] {
+        let (realm, tenant) = (Realm::new(), with_tiers(limits(1_000, 1, 1), limits(1_000, 1, 1)));
+        let mut cluster = Cluster::plan(Layout::of(size).signed(&realm, &tenant));
+        cluster.nodes[0].is_clustered = size > 1;
+        start_with_directories(&mut cluster, &realm, &tenant);
+        cluster.client(0).create_stream(stream("S", size, -1));
+        cluster.client(0).publish("S", "kept");
+        for n in 0..size {
+            cluster.stop(n);
+            let file = cluster.nodes[n].store.path().join(format!("jwt/{}.jwt", tenant.id()));
+            std::fs::remove_file(file).expect("it was stored");
+        }
+
+        (0..size).for_each(|n| cluster.launch(n));
+        for n in 0..size {
+            cluster.wait_for_log(n, "Account fetch failed");
+        }
+        let token = realm.token(&tenant);
+        for n in 0..size {
+            cluster.system(n).request("$SYS.REQ.CLAIMS.UPDATE", &token);
+        }
+        for n in 0..size {
+            cluster.wait_for_monitor(n, "/jsz", json!({ "messages": 1 }));
+        }
+    }
+}

@@ -258,11 +258,12 @@ fn an_account_works_without_the_one_it_imports_from_and_gets_it_when_it_comes() 
     let accountz = format!("/accountz?acc={}", b.id());
     assert_eq!(server.monitor(&accountz)["account_detail"]["complete"], false);
     realm.admin(&server).push(&realm, &a);
+    // No login is needed: the exporter's users may all be on other servers.
+    server.wait_for_monitor(&accountz, |it| it["account_detail"]["complete"] == true);
     let mut exporter = a.user().accepted(&server);
     wait_until("the import is made", || {
         (!passes(&mut exporter, &mut importer, "news").is_empty()).then_some(())
     });
-    server.wait_for_monitor(&accountz, |it| it["account_detail"]["complete"] == true);
 }
 
 #[test]

@@ -442,10 +442,11 @@ impl AccountLoader {
         }
 
         for name in changed {
-            if !self.is_loaded(&name) || self.update_from_resolver(&name, None).is_ok() {
-                continue;
-            }
-            if let Some(account) = self.server.core().account(&name) {
+            if !self.is_loaded(&name) {
+                self.load_if_awaited(&name);
+            } else if self.update_from_resolver(&name, None).is_err()
+                && let Some(account) = self.server.core().account(&name)
+            {
                 self.forget(&account, "bad claims");
             }
         }

@@ -23,6 +23,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+/// The most accounts whose failed lookups are remembered. Anybody can cause one with a login.
+const MAX_MISSING: usize = 16_384;
+
 /// What to do when a load has finished.
 pub(super) enum OnLoaded {
     /// Report whether the account was loaded.
@@ -75,6 +78,8 @@ pub(super) struct Loading {
     look_ups: BTreeMap<String, LookUp>,
     /// Lookup results that are not yet passed to the loads.
     found: VecDeque<(String, LookupResult)>,
+    /// The accounts whose last lookup failed. Streams or imports may wait for them.
+    missing: BTreeSet<String>,
     /// The number of the latest pushed update of each account, while it is loading.
     updates: BTreeMap<String, u64>,
     /// Finished loads that wait for JetStream to apply their accounts.
@@ -102,6 +107,24 @@ impl Loading {
             .min()
     }
 
+    fn record_missing(&mut self, name: &str) {
+        if nkey::is_public(KeyType::Account, name) {
+            if self.missing.len() >= MAX_MISSING {
+                self.missing.pop_first();
+            }
+            self.missing.insert(name.to_owned());
+        }
+    }
+
+    /// Whether a load has failed to get the account, still looks for it, or is about to apply the
+    /// claims that it has found earlier.
+    fn awaits(&self, name: &str) -> bool {
+        let mut fetched = self.loads.values().flat_map(|load| &load.fetched);
+        self.missing.contains(name)
+            || self.look_ups.contains_key(name)
+            || fetched.any(|(claims, _)| claims.base.subject == name)
+    }
+
     fn next_number(&mut self) -> u64 {
         self.last += 1;
         self.last
@@ -120,6 +143,18 @@ impl AccountLoader {
         self.loading.loads.insert(number, load);
         self.require_account(number, name);
         self.report_loads();
+    }
+
+    /// Loads an account whose claims were just stored, if something has asked for it. Others are
+    /// loaded when they are needed, and only then are faults of their claims reported.
+    pub(super) fn load_if_awaited(&mut self, name: &str) {
+        if self.loading.awaits(name)
+            && let Ok(token) = self.resolver.fetch(name, unix_now())
+            && self.deleted.get(name) != Some(&token)
+            && let Ok(claims) = verify(&self.operators, name, &token, unix_now())
+        {
+            self.load_claims(claims, token, None);
+        }
     }
 
     /// Loads the exporters of verified claims, then applies the claims.
@@ -297,6 +332,9 @@ impl AccountLoader {
     fn report_loads(&mut self) {
         while let Some((name, found)) = self.loading.found.pop_front() {
             let Some(look_up) = self.loading.look_ups.remove(&name) else { continue };
+            if found.is_err() && !self.is_loaded(&name) {
+                self.loading.record_missing(&name);
+            }
             for number in look_up.loads {
                 let Some(load) = self.loading.loads.get_mut(&number) else { continue };
                 load.wanted.remove(&name);
@@ -365,6 +403,7 @@ impl AccountLoader {
                     self.hold_logins(name, number);
                 }
                 self.apply(&claims, &token);
+                self.loading.missing.remove(name);
                 stored.extend(self.jetstream_spec(name));
             }
         }

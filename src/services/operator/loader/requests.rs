@@ -142,6 +142,7 @@ impl AccountLoader {
         };
         let outcome = (of.clone(), updated, Ok(()));
         if !self.is_loaded(&of) {
+            self.load_if_awaited(&of);
             return Some(outcome);
         }
         let replied = OnLoaded::Answer(message.reply.to_vec(), outcome.clone());
@@ -206,10 +207,11 @@ impl AccountLoader {
         }
     }
 
-    /// Applies newly stored claims if their account is loaded, then runs `then`. An error has
-    /// already been logged.
+    /// Applies newly stored claims if their account is loaded or awaited. In the first case it then
+    /// runs `then`. An error has already been logged.
     fn apply_stored(&mut self, account: &str, then: Option<OnLoaded>) -> Result<(), ()> {
         if !self.is_loaded(account) {
+            self.load_if_awaited(account);
             return Ok(());
         }
         self.update_from_resolver(account, then).map_err(|error| {
