@@ -28,6 +28,7 @@ mod mqtt;
 mod next_request;
 mod operator;
 mod peers;
+mod reload;
 mod status_page;
 mod store_tool;
 mod super_cluster;

@@ -87,6 +87,9 @@ pub struct ServiceExport {
     pub terms: ExportAuth,
 }
 
+/// The subjects of JetStream's API.
+const API: &str = "$JS.API.>";
+
 /// A requested import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted<T> {
@@ -123,6 +126,8 @@ pub struct Definition {
     pub service_imports: Vec<Wanted<ServiceImport>>,
     /// Subject indexes of the exports, built on the first lookup and not updated afterwards.
     pub(crate) exported: Exported,
+    /// The export of JetStream's API was added by the server, and not configured.
+    pub(crate) has_automatic_api_export: bool,
 }
 
 /// Exports by subject.
@@ -176,6 +181,7 @@ impl Definition {
             stream_imports: wanted_streams.map(Wanted::plain).collect(),
             service_imports: wanted_services.map(Wanted::plain).collect(),
             exported: Exported::default(),
+            has_automatic_api_export: false,
         }
     }
 
@@ -239,9 +245,9 @@ impl Definition {
     /// On a server without JetStream, lets requests to its API reach the servers that have it: they
     /// go into the system account, with a header that says whose they are.
     pub(super) fn add_jetstream_api(&mut self, account: &str, system: &str) {
-        const API: &str = "$JS.API.>";
         if account == system && !self.service_exports.iter().any(|export| export.subject == API) {
             self.service_exports.push(system_export(API, ResponseType::Singleton, 0));
+            self.has_automatic_api_export = true;
         }
         let uses_other_api =
             |w: &Wanted<ServiceImport>| is_subset_match(b"$JS.API.INFO", w.import.to.as_bytes());
@@ -254,6 +260,14 @@ impl Definition {
             };
             self.service_imports.push(Wanted::automatic(import));
         }
+    }
+
+    /// Takes back what [`Definition::add_jetstream_api`] has added.
+    pub(super) fn remove_jetstream_api(&mut self) {
+        if std::mem::take(&mut self.has_automatic_api_export) {
+            self.service_exports.retain(|export| export.subject != API);
+        }
+        self.service_imports.retain(|wanted| !wanted.automatic || wanted.import.to != API);
     }
 
     /// Replaces unchanged exports with their `Arc`s from `before`, so that imports of them need not

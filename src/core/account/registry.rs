@@ -13,6 +13,7 @@ use crate::core::latency::Results;
 use crate::core::message_trace::AccountDestination;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// The accounts of a server.
@@ -25,8 +26,9 @@ pub struct Accounts {
     results: Arc<Results>,
     domain: Arc<DomainMappings>,
     cache: bool,
-    /// This server has no JetStream, and others in its cluster or domain may have.
-    forwards_jetstream: bool,
+    /// This server has no JetStream, and others in its cluster or domain may have. It changes
+    /// only under `changing`.
+    forwards_jetstream: AtomicBool,
     /// Held while accounts are changed and linked: the only lock under which others are taken.
     changing: Mutex<()>,
     /// Called whenever accounts are added or removed.
@@ -118,7 +120,9 @@ impl Accounts {
             results,
             domain,
             cache,
-            forwards_jetstream: !o.jetstream.enabled && (o.is_clustered() || o.may_extend_domain()),
+            forwards_jetstream: AtomicBool::new(
+                !o.jetstream.enabled && (o.is_clustered() || o.may_extend_domain()),
+            ),
             changing: Mutex::new(()),
             on_change: OnceLock::new(),
         };
@@ -215,7 +219,7 @@ impl Accounts {
     fn complete(&self, name: &str, mut definition: Definition) -> Definition {
         if let Some(system) = &self.system {
             definition.add_system(name, &system.name);
-            if self.forwards_jetstream {
+            if self.forwards_jetstream.load(Ordering::Relaxed) {
                 definition.add_jetstream_api(name, &system.name);
             }
         }
@@ -314,9 +318,31 @@ impl Accounts {
         &self.results
     }
 
-    /// Whether this server has no JetStream, and passes requests to the servers that have it.
-    pub fn forwards_jetstream(&self) -> bool {
-        self.forwards_jetstream
+    /// Sets whether all accounts pass their requests for JetStream to the servers that have it.
+    /// Returns the accounts whose connections must be notified.
+    pub fn set_forwards_jetstream(
+        &self,
+        forwards: bool,
+        activations: &dyn Activations,
+    ) -> Vec<Arc<Account>> {
+        let _changing = self.changing.lock();
+        let is_change = self.forwards_jetstream.swap(forwards, Ordering::Relaxed) != forwards;
+        let Some(system) = self.system.as_ref().filter(|_| is_change) else { return Vec::new() };
+
+        let mut accounts = self.all();
+        for account in &accounts {
+            let mut definition = Definition::clone(&account.definition());
+            if forwards {
+                definition.add_jetstream_api(&account.name, &system.name);
+            } else {
+                definition.remove_jetstream_api();
+            }
+            account.set_definition(definition);
+        }
+
+        let paths = Paths::default();
+        accounts.retain(|account| self.link(account, activations, &paths).streams_changed);
+        accounts
     }
 
     /// Permanently adds the JetStream domain mappings: `to_system` to the system account,
@@ -466,5 +492,19 @@ mod tests {
         assert!(user(&other).is_none(), "a user is configured");
         let block = Options { authorization_defined: true, ..options(&["$SYS"]) };
         assert!(user(&block).is_none(), "an authorization block");
+    }
+
+    #[test]
+    fn accounts_forward_requests_for_jetstream_only_while_they_are_told_to() {
+        let accounts = Accounts::new(&options(&["A"]), 1).unwrap();
+        for forwards in [true, false, true] {
+            accounts.set_forwards_jetstream(forwards, &NoActivations);
+            assert_eq!(accounts.get("A").unwrap().imports_service(b"$JS.API.INFO"), forwards);
+            let system = accounts.system().unwrap().definition();
+            assert_eq!(system.service_export("$JS.API.INFO").is_some(), forwards);
+
+            accounts.configure(&options(&["A", "B"])).unwrap();
+            assert_eq!(accounts.get("B").unwrap().imports_service(b"$JS.API.INFO"), forwards);
+        }
     }
 }

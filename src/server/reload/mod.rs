@@ -141,10 +141,15 @@ pub(super) fn reload_from(
                 if let Err(e) = server.start_jetstream() {
                     log_warn!(server.core().log, "{e}");
                 }
+                crate::services::jetstream::fetch_stored_accounts(server.services());
             }
             Change::JetStream(false) => server.services().stop_jetstream(),
             _ => {}
         }
+    }
+    // Also without such a change: the remote by which the server extends a domain may be new.
+    if server.services().jetstream().is_none() {
+        crate::services::jetstream::route_api(server.services(), false);
     }
 
     for error in server.core().authenticator().errors() {
@@ -161,7 +166,7 @@ pub(super) fn reload_from(
         server.core().expel_over_limit(&account);
     }
 
-    if changes.iter().any(|c| matches!(c, Change::Tags | Change::Metadata))
+    if changes.iter().any(|c| matches!(c, Change::Tags | Change::Metadata | Change::JetStream(_)))
         && let Some(system) = server.services().system()
     {
         system.send_stats();

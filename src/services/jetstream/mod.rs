@@ -33,6 +33,7 @@ use crate::base::histogram::Snapshot;
 use crate::base::nkey::{self, KeyType};
 use crate::connections::server::HubEvent;
 use crate::core::internal::{CommandQueue, Inbox};
+use crate::services::operator::claims::ActivationCheck;
 use crate::services::server::ServerServices;
 use cluster::shard::{MetaReport, ServerShard, ShardCommand};
 use jetstream::disk::{RealDisk, subdirectories};
@@ -417,19 +418,31 @@ pub fn fetch_stored_accounts(server: &ServerServices) {
     }
 }
 
+/// Directs the accounts' requests to this server's JetStream if that `runs_here`, and otherwise to
+/// the servers of its cluster or domain. Call it before JetStream starts and after it has stopped:
+/// a request that went both ways would be served twice.
+pub(crate) fn route_api(server: &ServerServices, runs_here: bool) {
+    let core = server.core();
+    let options = core.options();
+    let forwards = !runs_here && settings::is_clustered(&options);
+    let check = ActivationCheck { now: jiff::Timestamp::now().as_second(), log: &core.log };
+    for account in core.account_registry().set_forwards_jetstream(forwards, &check) {
+        core.notify_account_changed(&account);
+    }
+
+    let domain = &options.jetstream.domain;
+    if (runs_here || forwards) && !domain.is_empty() {
+        core.map_domain(domain::of_system(domain), domain::mappings(domain));
+    }
+}
+
 /// Starts JetStream where it is configured. Returns when everything stored is back.
 ///
 /// # Errors
 /// What keeps it from starting, as the Go server words it.
 pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartError> {
     let options = server.core().options();
-    let domain = &options.jetstream.domain;
-    let has_api =
-        options.jetstream.enabled || server.core().account_registry().forwards_jetstream();
-    if has_api && !domain.is_empty() {
-        server.core().map_domain(domain::of_system(domain), domain::mappings(domain));
-    }
-
+    route_api(server, options.jetstream.enabled);
     if !options.jetstream.enabled {
         return Ok(None);
     }

@@ -3,7 +3,7 @@
 //! * [`claims`]: converts an account's claims to its settings;
 //! * [`resolver`]: where the claims of accounts come from;
 //! * [`loader`]: the thread that fetches and applies them, handles their expiry, and answers
-//!   requests about them. No other thread changes accounts in this mode;
+//!   requests about them. No other thread applies claims;
 //! * [`updates`]: checks of pushed claims, and the responses.
 //!
 //! A reactor uses only loaded accounts; for others, the connection is paused until the loader has

@@ -1,0 +1,28 @@
+//! After a reload, a member of a cluster serves its clients as it would after a restart.
+
+use crate::harness::{Cluster, Layout};
+use nats_server::base::jwt::account::JetStreamLimits;
+use serde_json::json;
+use support::realm::{Realm, Tenant};
+
+/// Whether requests were passed on was decided once, at the start.
+#[test]
+fn clients_reach_the_api_however_often_jetstream_is_switched_off_and_on() {
+    let mut tenant = Tenant::new("T");
+    tenant.claims.account.limits.jetstream =
+        JetStreamLimits { disk_storage: -1, streams: -1, ..JetStreamLimits::default() };
+    for layout in [Layout::of(3), Layout::of(3).signed(&Realm::new(), &tenant)] {
+        let mut cluster = Cluster::start_with(layout);
+        let mut client = cluster.client(0);
+        client.create_stream(json!({ "name": "S", "num_replicas": 3 }));
+        for (messages, is_enabled) in [(1, false), (2, true), (3, false)] {
+            cluster.nodes[0].jetstream = format!("enabled: {is_enabled}");
+            cluster.reload(0);
+            assert_eq!(client.publish("S", "m"), messages);
+            client.wait_for("STREAM.INFO.S", json!({ "state": { "messages": messages } }));
+            if is_enabled {
+                cluster.wait_for_monitor(0, "/jsz", json!({ "messages": messages }));
+            }
+        }
+    }
+}
