@@ -1,6 +1,6 @@
 //! After a reload, a member of a cluster serves its clients as it would after a restart.
 
-use crate::harness::{Cluster, Layout};
+use crate::harness::{Cluster, Layout, eventually};
 use nats_server::base::jwt::account::JetStreamLimits;
 use serde_json::json;
 use support::realm::{Realm, Tenant};
@@ -24,5 +24,27 @@ fn clients_reach_the_api_however_often_jetstream_is_switched_off_and_on() {
                 cluster.wait_for_monitor(0, "/jsz", json!({ "messages": messages }));
             }
         }
+    }
+}
+
+/// JetStream went on under the name that the cluster had at its start.
+#[test]
+fn streams_are_shown_and_placed_in_a_cluster_that_a_reload_has_renamed() {
+    let mut cluster = Cluster::start(3);
+    let mut client = cluster.client(0);
+    client.create_stream(json!({ "name": "S" }));
+    cluster.nodes.iter_mut().for_each(|node| node.cluster = "NEW".to_owned());
+    (0..3).for_each(|n| cluster.reload(n));
+    cluster.wait_until_ready();
+    client.wait_for("STREAM.INFO.S", json!({ "cluster": { "name": "NEW" } }));
+
+    // The meta leader learns of the others' names by their statistics.
+    for (call, name) in [("CREATE", "T"), ("UPDATE", "S")] {
+        eventually("three servers of the new name", || {
+            let config = json!({ "name": name, "num_replicas": 3 });
+            let response = client.try_api(&format!("STREAM.{call}.{name}"), &config)?;
+            if response["error"].is_null() { Ok(()) } else { Err(response.to_string()) }
+        });
+        cluster.settled_peers(name, 3);
     }
 }

@@ -296,6 +296,18 @@ impl Nodes {
         names.into_iter().cloned().collect()
     }
 
+    /// The present name of the cluster that an assignment has `recorded` for these peers. If no
+    /// online server has that name, the peers tell: their cluster may have been renamed, and old
+    /// versions recorded none.
+    pub(crate) fn cluster_of<'a>(&'a self, recorded: &'a str, peers: &[PeerId]) -> &'a str {
+        if self.nodes.values().any(|node| node.online && node.cluster == recorded) {
+            return recorded;
+        }
+        let known = peers.iter().filter_map(|peer| self.get(*peer));
+        let named = known.filter(|node| !node.cluster.is_empty());
+        named.min_by_key(|node| !node.online).map_or(recorded, |node| node.cluster.as_str())
+    }
+
     /// Adds a server that is known only by its name from an earlier run.
     pub fn remember(&mut self, name: &str) {
         let node = || Node { name: name.to_owned(), has_left: true, ..Node::default() };
@@ -410,5 +422,21 @@ mod tests {
         // A server in lame duck mode goes on publishing statistics.
         nodes.update(at(SILENT));
         assert!(!nodes.is_online(peer));
+    }
+
+    #[test]
+    fn a_recorded_cluster_holds_while_a_server_of_it_is_online() {
+        let mut nodes = Nodes::default();
+        for (name, cluster) in [("a", "old"), ("b", "new")] {
+            let (name, cluster) = (name.to_owned(), cluster.to_owned());
+            nodes.insert(Node { name, cluster, online: true, ..Node::default() });
+        }
+        nodes.remember("c");
+        let [a, b, c] = ["a", "b", "c"].map(peer_id);
+        assert_eq!(nodes.cluster_of("old", &[b]), "old");
+        nodes.gone("a");
+        assert_eq!(nodes.cluster_of("old", &[c, a, b]), "new");
+        assert_eq!(nodes.cluster_of("old", &[c]), "old");
+        assert_eq!(nodes.cluster_of("", &[a]), "old");
     }
 }

@@ -169,14 +169,10 @@ impl Planner<'_> {
         Ok(Group { name, peers, storage: config.storage, cluster, preferred, ..Group::default() })
     }
 
-    /// The cluster that a group is to be in. Old versions recorded none; then it is that of its
-    /// peers.
+    /// The cluster that a group is to be in.
     fn cluster_of(&self, group: &Group) -> String {
-        let of_peers = group.peers.iter().find_map(|peer| self.choice.nodes.get(*peer));
-        match (group.target_cluster(), of_peers) {
-            ("", Some(node)) => node.cluster.clone(),
-            (cluster, _) => cluster.to_owned(),
-        }
+        let peers = group.target(group.peers.len());
+        self.choice.nodes.cluster_of(group.target_cluster(), peers).to_owned()
     }
 
     /// The peers in random order: online ones first, and among them those that can serve at once.

@@ -242,6 +242,13 @@ impl ServerShard {
         }
     }
 
+    /// Takes the name that a reload has given this server's cluster.
+    pub fn set_cluster_name(&mut self, name: String) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.services.settings.cluster = name;
+        }
+    }
+
     /// Keeps this server from leading the streams and consumers of an account, after a delay.
     /// `None` lets it lead them again.
     pub fn observe_account(

@@ -35,6 +35,12 @@ impl Mappings {
         Ok(Some(Mappings { list, cluster: cluster.to_owned() }))
     }
 
+    /// These mappings for a server in `cluster`; `None` if they are that already.
+    pub(super) fn in_cluster(&self, cluster: &str) -> Option<Mappings> {
+        (self.cluster != cluster)
+            .then(|| Mappings { list: self.list.clone(), cluster: cluster.to_owned() })
+    }
+
     /// The mappings, in order.
     pub fn iter(&self) -> impl Iterator<Item = &SubjectMapping> {
         self.list.iter()

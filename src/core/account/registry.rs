@@ -201,8 +201,13 @@ impl Accounts {
             }
         }
         for account in self.all() {
-            // The configuration does not change accounts that are defined by claims.
+            // Accounts that are defined by claims take only the cluster's name from the options.
             if account.trust().is_some() {
+                if let Some(renamed) =
+                    account.mappings().and_then(|it| it.in_cluster(&o.cluster.name))
+                {
+                    account.set_mappings(Some(renamed));
+                }
                 continue;
             }
             changes.unlinked.extend(self.link(&account, &NoActivations, &paths).unlinked);
@@ -506,5 +511,17 @@ mod tests {
             accounts.configure(&options(&["A", "B"])).unwrap();
             assert_eq!(accounts.get("B").unwrap().imports_service(b"$JS.API.INFO"), forwards);
         }
+    }
+
+    #[test]
+    fn the_mappings_of_claims_follow_the_name_of_the_cluster() {
+        let mut o = options(&[]);
+        let accounts = Accounts::new(&o, 1).unwrap();
+        let account = accounts.get_or_make("A");
+        account.set_trust(Default::default());
+        account.set_mappings(Mappings::with(None, "from", "to"));
+        o.cluster.name = "new".to_owned();
+        accounts.configure(&o).unwrap();
+        assert!(account.mappings().unwrap().in_cluster("new").is_none());
     }
 }

@@ -117,6 +117,13 @@ pub(super) fn reload_from(
     }
 
     links_tls.apply(server.connections(), &new);
+    if old.cluster.name != new.cluster.name && server.connections().cluster().is_some() {
+        let name = new.cluster.name.clone();
+        crate::services::jetstream::follow_cluster_name(server.services(), name);
+        if let Some(system) = server.services().system() {
+            system.restart_stats();
+        }
+    }
     if server.connections().leafnodes().is_none()
         && !new.leafnode.remotes.is_empty()
         && let Err(error) = server.become_leafnode(&new)

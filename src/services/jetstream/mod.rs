@@ -398,6 +398,13 @@ pub fn follow_meta_compaction(server: &ServerServices, options: &JetStreamOption
     handle.ask(move |member, _, _| member.set_meta_compaction(thresholds));
 }
 
+/// Tells the shards the name that a reload has given the cluster.
+pub(crate) fn follow_cluster_name(server: &ServerServices, name: String) {
+    if let Some(handle) = server.jetstream().filter(|_| !name.is_empty()) {
+        handle.call_all(move |member, _, _| member.set_cluster_name(name));
+    }
+}
+
 /// Fetches the claims of accounts that have stored data, so that their streams start before any of
 /// their clients connect.
 pub fn fetch_stored_accounts(server: &ServerServices) {

@@ -90,6 +90,8 @@ pub(crate) enum Command {
     AccountUsed(String),
     /// Send the server's statistics.
     Statsz,
+    /// Send the server's statistics now, and then as often as after a start.
+    RestartStatsz,
     /// A client's certificate, or one in its chain, failed the OCSP check.
     Ocsp(Box<OcspEvent>),
     /// Lame duck mode has begun.
@@ -265,6 +267,12 @@ impl System {
     /// Broadcasts the server's statistics, after tags, metadata or JetStream have changed.
     pub fn send_stats(&self) {
         self.enqueue(Command::Statsz);
+    }
+
+    /// Broadcasts the server's statistics as often as after a start. A new name of the cluster
+    /// closes all routes, so a single broadcast would reach no other server.
+    pub fn restart_stats(&self) {
+        self.enqueue(Command::RestartStatsz);
     }
 
     /// Sends a request to a service (`VARZ`, `JSZ`, …) of the server with that id, which has until

@@ -284,6 +284,10 @@ impl SystemThread<'_> {
                 }
             }
             Command::Statsz => self.broadcast_stats(),
+            Command::RestartStatsz => {
+                self.schedule = Schedule::new(Instant::now());
+                self.broadcast_stats();
+            }
             Command::Profiled(done) => services::reply_with_profile(self, &done),
             Command::Status(done) => {
                 self.status.answered();

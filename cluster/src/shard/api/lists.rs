@@ -328,7 +328,7 @@ fn assigned_info(asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
 
     info["ts"] = json!(cx.now);
     info["cluster"] = json!(ClusterInfo {
-        name: group.cluster.clone(),
+        name: cx.nodes.cluster_of(&group.cluster, &group.peers).to_owned(),
         raft_group: group.name.clone(),
         replicas: group.peers.iter().map(|peer| peer_info(*peer, cx.nodes)).collect(),
         ..ClusterInfo::default()

@@ -12,6 +12,7 @@ use super::parked_pulls::ParkedPulls;
 use crate::meta::Change;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::Asset;
+use crate::meta::nodes::Nodes;
 use crate::raft::Time;
 use crate::shard::control::asset;
 use crate::shard::replica::pull_copies::PullCopies;
@@ -64,7 +65,13 @@ impl Fallbacks {
             return;
         };
         if cx.engine.accounts().is_enabled(consumer.account()) {
-            set_fallbacks(consumer, matches!(change, Change::Consumer(..)), cx.settings, cx.out);
+            set_fallbacks(
+                consumer,
+                matches!(change, Change::Consumer(..)),
+                cx.settings,
+                cx.nodes,
+                cx.out,
+            );
         } else {
             self.unloaded.insert(consumer.account().to_owned());
         }
@@ -78,7 +85,7 @@ impl Fallbacks {
                 return streams.next().is_some();
             }
             for consumer in streams.flat_map(|stream| stream.consumers.values()) {
-                set_fallbacks(consumer, true, cx.settings, cx.out);
+                set_fallbacks(consumer, true, cx.settings, cx.nodes, cx.out);
             }
             false
         });
@@ -89,6 +96,7 @@ fn set_fallbacks(
     assignment: &ConsumerAssignment,
     exists: bool,
     settings: &Settings,
+    nodes: &Nodes,
     out: &mut dyn Host,
 ) {
     let (account, stream, name) = (assignment.account(), &assignment.stream, &assignment.name);
@@ -100,9 +108,10 @@ fn set_fallbacks(
     // A leafnode sends pull requests for the API's subscription, but would drop acknowledgements
     // between two leaders. One that hosts the consumer itself must not send them all to its hub.
     let group = &assignment.group;
+    let cluster = nodes.cluster_of(&group.cluster, &group.peers);
     let is_announced = takes_acks
         && group.is_replicated()
-        && (group.cluster == settings.cluster || out.nearest_clusters().contains(&group.cluster));
+        && (settings.cluster == cluster || out.nearest_clusters().iter().any(|it| it == cluster));
     out.announce_to_leafnodes(account, &ack_subscription(stream, name), is_announced);
 }
 

@@ -83,7 +83,7 @@ impl<'a> ClusterView<'a> {
             .map(|other| Alternate {
                 name: other.name().to_owned(),
                 domain: self.settings.domain.clone(),
-                cluster: other.group.cluster.clone(),
+                cluster: self.nodes.cluster_of(&other.group.cluster, &other.group.peers).to_owned(),
             })
             .collect();
 

@@ -71,6 +71,25 @@ fn a_stream_on_three_servers_gives_up_a_peer_and_takes_the_next_server_that_join
     }
 }
 
+/// The planner looked for servers under the old name, and left the stream with a replica less.
+#[test]
+fn a_stream_finds_new_peers_after_its_cluster_was_renamed() {
+    for call in ["SERVER.EVACUATE", "SERVER.REMOVE", "STREAM.PEER.EVACUATE", "STREAM.PEER.REMOVE"] {
+        let mut cluster = TestCluster::new(4);
+        cluster.add_stream(json!({}));
+        cluster.fill(0..5);
+        cluster.profiles.iter_mut().for_each(|profile| profile.cluster = "NEW".to_owned());
+        cluster.restart_all(false);
+
+        let leaving = cluster.settled("S")[0];
+        cluster.make_meta_leader((leaving + 1) % 4);
+        assert_has!(dismiss(&mut cluster, call, leaving), { "success": true });
+        let others: Vec<usize> = (0..4).filter(|server| *server != leaving).collect();
+        assert_eq!(cluster.settled("S"), others, "{call}");
+        assert_eq!(cluster.assignment("S").group.cluster, "NEW");
+    }
+}
+
 #[test]
 fn scaling_down_drops_the_offline_peer_that_could_not_be_evacuated() {
     let mut cluster = TestCluster::with_stream(json!({}));
