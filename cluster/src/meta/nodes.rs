@@ -140,6 +140,12 @@ impl Node {
         u64::try_from(max).unwrap_or(0).saturating_sub(used.max(reserved).max(assigned))
     }
 
+    /// The subject on which the server takes requests for its statistics. There is interest in it
+    /// while the server is connected.
+    pub(crate) fn statsz_subject(&self) -> String {
+        format!("$SYS.REQ.SERVER.{}.STATSZ", self.server_id)
+    }
+
     /// Whether its version is that one or a later one; an unknown version counts as the latest.
     pub fn is_at_least(&self, version: (u64, u64)) -> bool {
         let mut parts = self.version.trim_start_matches('v').split('.').map(str::parse::<u64>);

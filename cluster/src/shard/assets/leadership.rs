@@ -10,7 +10,7 @@ use crate::meta::placement::shuffle;
 use crate::raft::types::PeerId;
 use crate::raft::{Raft, State, Time};
 use crate::shard::context::Services;
-use crate::shard::meta::membership::is_missing;
+use crate::shard::meta::broken_routes::missed_servers;
 use crate::shard::{ClusterContext, Settings, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::Placement;
@@ -388,7 +388,7 @@ fn has_broken_route(cx: &ClusterContext<'_>) -> bool {
     let is_near = |peer| cx.nodes.get(peer).is_none_or(|node| node.cluster == cx.settings.cluster);
     cx.nodes.is_impaired(cx.own)
         && !cx.out.has_stalled_disk()
-        && cx.meta_members().iter().any(|peer| is_near(*peer) && is_missing(*peer, cx))
+        && missed_servers(cx).into_iter().any(is_near)
 }
 
 /// Whether this server has handed a group over whose successor can be elected, but has committed

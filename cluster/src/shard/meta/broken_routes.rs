@@ -3,6 +3,9 @@
 //! Neither can tell that from the other's death. So each reports whom it misses, and a third server
 //! that hears both reports them as impaired. Work then goes to servers that every client reaches.
 //!
+//! A server without JetStream reports nothing, but has clients too. The third server asks it for its
+//! statistics, which prove that it runs.
+//!
 //! ```text
 //! $JSC.MISSING:  peer id of the sender · the peer ids that it misses
 //! ```
@@ -10,6 +13,7 @@
 //! Invariant: a server that is merely down impairs no other.
 
 use super::membership::{is_missing, report_impaired};
+use crate::meta::nodes::Node;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
@@ -19,19 +23,22 @@ pub(crate) const SUBJECT: &str = "$JSC.MISSING";
 /// The time between two reports of a server, and for how long each counts.
 const INTERVAL: Time = Time::from_secs(1);
 const VALID_FOR: Time = Time::from_millis(1_500);
+/// For how long after its last statistics a server without JetStream is missed, unless others reach
+/// it. Nothing says that such a server has gone for good.
+const MISSED_FOR: Time = Time::from_secs(300);
 
 /// Finds pairs of running servers that have no route to each other.
 #[derive(Default)]
 pub(crate) struct BrokenRoutes {
     due: Time,
-    /// The members that this server missed at its last look.
+    /// The servers that this one missed at its last look.
     missing: Vec<PeerId>,
-    /// When a member last said that it misses another.
+    /// When a member last said that it misses another server.
     reports: BTreeMap<(PeerId, PeerId), Time>,
 }
 
 impl BrokenRoutes {
-    /// Reports the members that were missing twice in a row: routes do not all come up at once.
+    /// Reports the servers that were missing twice in a row: routes do not all come up at once.
     pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         self.reports.retain(|_, at| cx.time < *at + VALID_FOR);
         if cx.time < self.due {
@@ -39,8 +46,7 @@ impl BrokenRoutes {
         }
         self.due = cx.time + INTERVAL;
 
-        let missing = cx.meta_members().iter().copied().filter(|peer| is_missing(*peer, cx));
-        let mut lasting = std::mem::replace(&mut self.missing, missing.collect());
+        let mut lasting = std::mem::replace(&mut self.missing, missed_servers(cx));
         lasting.retain(|peer| self.missing.contains(peer));
         if !lasting.is_empty() {
             let report: Vec<u8> = [cx.own].iter().chain(&lasting).flat_map(|peer| peer.0).collect();
@@ -48,21 +54,63 @@ impl BrokenRoutes {
         }
     }
 
-    /// Takes a report. Only what it says of other members of the meta group counts.
+    /// Takes a report. Only what it says of other members of the meta group counts, and of servers
+    /// without JetStream in its sender's cluster.
     pub(crate) fn received(&mut self, report: &[u8], cx: &mut ClusterContext<'_>) {
-        let is_other = |peer: &PeerId| *peer != cx.own && cx.meta_members().contains(peer);
         let mut peers = report.as_chunks().0.iter().copied().map(PeerId);
-        let Some(sender) = peers.next().filter(is_other) else { return };
+        let Some(sender) = peers.next().filter(|peer| is_other_member(*peer, cx)) else { return };
 
-        let mut is_mutual = false;
-        for missed in peers.filter(is_other) {
-            is_mutual |= self.reports.contains_key(&(missed, sender));
-            self.reports.insert((sender, missed), cx.time);
+        let mut is_broken = false;
+        for missed in peers {
+            if let Some(node) = cx.nodes.get(missed).filter(|node| lacks_jetstream(node)) {
+                if node.online && cx.nodes.get(sender).is_some_and(|it| it.cluster == node.cluster)
+                {
+                    let asked = self.reports.insert((sender, missed), cx.time);
+                    is_broken |= asked.is_some_and(|at| at <= node.seen);
+                    // Without a reply subject, it publishes them as it does by itself.
+                    cx.out.send_system(&node.statsz_subject(), b"");
+                }
+            } else if is_other_member(missed, cx) {
+                is_broken |= self.reports.contains_key(&(missed, sender));
+                self.reports.insert((sender, missed), cx.time);
+            }
         }
-        if is_mutual {
+        if is_broken {
             report_impaired(sender, cx);
         }
     }
+}
+
+fn is_other_member(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
+    peer != cx.own && cx.meta_members().contains(&peer)
+}
+
+/// Whether a server's statistics say that it has no JetStream. It may still be a member of the meta
+/// group.
+fn lacks_jetstream(node: &Node) -> bool {
+    node.reports > 0 && !node.jetstream
+}
+
+/// The servers whose clients cannot reach this one, if they run.
+pub(crate) fn missed_servers(cx: &ClusterContext<'_>) -> Vec<PeerId> {
+    let mut missed = missed_without_jetstream(cx);
+    // One whose interest has never come, as under the permissions of a route, stays online.
+    missed.retain(|peer| !cx.nodes.is_online(*peer));
+    let members = cx.meta_members().iter().copied().filter(|peer| is_missing(*peer, cx));
+    missed.extend(members.filter(|peer| !cx.nodes.get(*peer).is_some_and(lacks_jetstream)));
+    missed
+}
+
+/// The servers of this cluster that have no JetStream, and to which the route has closed.
+pub(crate) fn missed_without_jetstream(cx: &ClusterContext<'_>) -> Vec<PeerId> {
+    let system = &cx.settings.system_account;
+    let missed = cx.nodes.iter().filter(|(_, node)| {
+        lacks_jetstream(node)
+            && node.cluster == cx.settings.cluster
+            && (cx.time < node.seen + MISSED_FOR || cx.nodes.is_impaired(cx.own))
+            && !cx.out.has_interest(system, node.statsz_subject().as_bytes())
+    });
+    missed.map(|(peer, _)| peer).collect()
 }
 
 #[cfg(test)]
@@ -70,6 +118,7 @@ mod tests {
     use crate::shard::tests::script::{SECOND, text};
     use crate::shard::tests::test_cluster::TestCluster;
     use serde_json::json;
+    use std::time::Duration;
 
     /// A third of them were placed where their clients could not reach them.
     #[test]
@@ -130,5 +179,35 @@ mod tests {
         cluster.seconds(10);
         let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
         assert_eq!(statuses, ["NATS/1.0 409 Leadership Change\r\n\r\n"]);
+    }
+
+    #[test]
+    fn leaders_leave_a_server_that_one_without_jetstream_cannot_reach_unless_that_is_dead() {
+        const PLAIN: usize = 3;
+        let statistics = br#"{"server":{"name":"plain","id":"P","cluster":"C"}}"#;
+        for is_alive in [true, false] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({}));
+            cluster.seconds(70);
+            cluster.hand_over("S", 0);
+            cluster.hand_over("S.c", 0);
+            let requests = cluster.subscribe_as_system(PLAIN, "$SYS.REQ.SERVER.P.STATSZ");
+            cluster.publish_as_system(PLAIN, "$SYS.SERVER.P.STATSZ", "", statistics);
+            let inbox = cluster.pull_at(PLAIN, "c", "worker", json!({ "batch": 9 }));
+            cluster.seconds(1);
+
+            // The routes of a server that dies silently do not all close at once.
+            cluster.transit().cuts.insert((0, PLAIN));
+            cluster.publish(0, "s.a", "", "", "1");
+            for _ in 0..100 {
+                cluster.run_for(Duration::from_millis(100));
+                if is_alive && !cluster.take(requests).is_empty() {
+                    cluster.publish_as_system(PLAIN, "$SYS.SERVER.P.STATSZ", "", statistics);
+                }
+            }
+            assert_eq!(["S", "S.c"].map(|asset| cluster.leading(asset) != 0), [is_alive; 2]);
+            let is_told = cluster.take(inbox).iter().any(|it| text(&it.header).contains("409"));
+            assert_eq!(is_told, is_alive);
+        }
     }
 }

@@ -220,8 +220,7 @@ impl Servers {
         let system = &cx.settings.system_account;
         let connected = &mut self.connected;
         cx.nodes.check(cx.own, cx.time, |peer, node| {
-            let subject = format!("$SYS.REQ.SERVER.{}.STATSZ", node.server_id);
-            let has_interest = cx.out.has_interest(system, subject.as_bytes());
+            let has_interest = cx.out.has_interest(system, node.statsz_subject().as_bytes());
             if has_interest {
                 connected.insert(peer);
             }

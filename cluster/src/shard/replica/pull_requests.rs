@@ -18,6 +18,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::parked_pulls::keeps_pulls;
+use crate::shard::meta::broken_routes::missed_without_jetstream;
 use bytes::Bytes;
 use jetstream::consumer::{MovingPulls, OpenPull, Wanted};
 use jetstream::headers;
@@ -92,7 +93,9 @@ impl StrandedPulls {
         let earlier = std::mem::replace(&mut self.open, open);
         let members = cx.groups.peers(id);
         let is_lost = |peer: &PeerId| !members.contains(peer) && !cx.has_extensions(*peer);
-        if earlier.is_empty() || !cx.meta_members().iter().any(is_lost) {
+        if earlier.is_empty()
+            || (!cx.meta_members().iter().any(is_lost) && missed_without_jetstream(cx).is_empty())
+        {
             return;
         }
 
