@@ -8,7 +8,7 @@ use super::assets::{consumer_barrier, migration, restore, watchers};
 use super::meta::broken_routes;
 use super::meta::membership::{IMPAIRED_SUBJECT, REFILLING_SUBJECT, UNWRITABLE_SUBJECT};
 use super::meta::results::Report;
-use super::meta::{directories, legacy_leaders, move_queue};
+use super::meta::{directories, evacuation_room, legacy_leaders, move_queue};
 use super::monitor::usage;
 use super::replica::stream_drains;
 use super::{ClusterContext, ClusterState};
@@ -105,6 +105,11 @@ impl ClusterState {
             match source.split_once('.') {
                 Some((legacy_leaders::REPLY_TOKEN, index)) => {
                     self.legacy_leaders.peer_replied(index, payload, &mut self.reconciler, cx);
+                }
+                Some((evacuation_room::REPLY_TOKEN, _)) => {
+                    self.reconciler.room_mut().on_reply(subject, payload);
+                    let inbox = self.assets.migrations().inbox();
+                    move_queue::start_due(inbox, &mut self.reconciler, cx);
                 }
                 _ => self.assets.migrations_mut().peer_replied(source, payload, cx),
             }
@@ -217,7 +222,7 @@ impl ClusterState {
             self.tick_membership(cx);
             self.legacy_leaders.tick(self.assets.migrations().inbox(), &mut self.reconciler, cx);
             self.router.tick_balance(&mut self.reconciler, cx);
-            move_queue::start_due(&mut self.reconciler, cx);
+            move_queue::start_due(self.assets.migrations().inbox(), &mut self.reconciler, cx);
             self.orphan_sweeper.sweep(cx);
             self.usage.tick(cx);
         } else {

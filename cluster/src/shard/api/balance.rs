@@ -15,13 +15,13 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
+use crate::shard::meta::evacuation_room::size_in;
 use crate::shard::meta::move_queue;
 use crate::shard::meta::reconcile::{Reconciler, supported_streams};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::EmptyBody;
 use jetstream::shard::Level;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -115,9 +115,7 @@ impl BalanceApi {
     /// Takes a stream's size from its info, if this is the reply of its leader.
     pub(super) fn on_reply(&mut self, subject: &str, payload: &[u8]) {
         if let Some(survey) = self.survey.as_mut().filter(|it| it.awaited.contains_key(subject))
-            && let Ok(info) = serde_json::from_slice::<Value>(payload)
-            && info.pointer("/cluster/leader").is_some()
-            && let Some(bytes) = info.pointer("/state/bytes").and_then(Value::as_u64)
+            && let Some(bytes) = size_in(payload)
             && let Some(group) = survey.awaited.remove(subject)
         {
             survey.sizes.insert(group, bytes);

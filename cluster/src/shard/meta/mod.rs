@@ -11,6 +11,7 @@
 
 pub(crate) mod broken_routes;
 pub(crate) mod directories;
+pub(crate) mod evacuation_room;
 pub(crate) mod foreign_cluster;
 mod identity;
 pub(crate) mod leader_queue;

@@ -5,6 +5,7 @@
 //! Invariant: a move starts only between servers that no stream is joining or leaving, and only
 //! while all peers that its stream is to have are online.
 
+use super::evacuation_room::EvacuationRoom;
 use super::reconcile::{Reconciler, check_single_move};
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::assignments::Stream;
@@ -17,12 +18,13 @@ use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use jetstream::shard::Level;
 use std::collections::BTreeSet;
+use std::task::Poll;
 
 /// The most moves that are started or dropped in one round.
 const MAX_PER_ROUND: usize = 32;
 
-/// Starts the queued moves whose turn it is.
-pub(crate) fn start_due(reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
+/// Starts the queued moves whose turn it is. Streams report their sizes under `inbox`.
+pub(crate) fn start_due(inbox: &str, reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
     // A task may be about to cancel them.
     if !cx.meta.leads() || reconciler.has_tasks() || !has_queued(cx) {
         return;
@@ -33,7 +35,10 @@ pub(crate) fn start_due(reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>
         busy: assignments.all().flat_map(|it| changing_peers(&it.assignment)).collect(),
         may_balance: obstacle(cx).is_none(),
         loads: None,
+        room: reconciler.room_mut(),
+        inbox,
     };
+    round.room.expire(&round.busy, cx);
     let changes = assignments.all().filter_map(|stream| round.advance(stream, cx));
     let changes: Vec<StreamAssignment> = changes.take(MAX_PER_ROUND).collect();
 
@@ -138,12 +143,14 @@ fn check_evacuated(
 }
 
 /// A pass over the first queued move of each stream.
-struct Round {
+struct Round<'a> {
     /// The servers on which no move may start.
     busy: BTreeSet<PeerId>,
     may_balance: bool,
     /// Counted when a move first needs them.
     loads: Option<Loads>,
+    room: &'a mut EvacuationRoom,
+    inbox: &'a str,
 }
 
 /// What becomes of a queued move.
@@ -155,7 +162,7 @@ enum MoveDecision {
     Start(Box<Group>, Option<PeerId>),
 }
 
-impl Round {
+impl Round<'_> {
     /// A stream's next assignment, if its first queued move is started or dropped now.
     fn advance(
         &mut self,
@@ -240,24 +247,67 @@ impl Round {
             return MoveDecision::Wait;
         }
 
-        let evacuated: Vec<PeerId> = old.group.queued_moves.iter().map(|it| it.from).collect();
-        let loads = self.loads(cx);
-        let group = cx.plan_with(loads, |planner, _| {
-            planner.replace_peers(old, &[from], Departure::Evacuate, &evacuated)
-        });
-        let target = group.iter().flat_map(|group| group.target(0)).copied();
-        let new: Vec<PeerId> = target.filter(|peer| !old.group.has(*peer)).collect();
-        if new.iter().any(|peer| self.busy.contains(peer) || !cx.nodes.is_online(*peer)) {
+        let Poll::Ready(size) = self.room.poll_size(old, from, self.inbox, cx) else {
+            self.busy.insert(from);
+            return MoveDecision::Wait;
+        };
+        // A silent stream is placed like a new one, by its `max_bytes`.
+        let bytes = size.unwrap_or(0);
+        let members = cx.meta_members().iter().copied();
+        let too_small: Vec<PeerId> = members.filter(|it| available(*it, old, cx) < bytes).collect();
+        let (group, new) = self.replace(old, from, &too_small, cx);
+        if new.is_empty() && !self.replace(old, from, &[], cx).1.is_empty() {
+            let (account, name) = (old.account(), old.name());
+            let text = format!(
+                "Evacuation skips stream '{account} > {name}': no server has room for {bytes} bytes"
+            );
+            cx.out.log(Level::Warn, &text);
+            return MoveDecision::Drop;
+        }
+
+        // The next statistics of a server tell whether the last moves have left room.
+        let is_ready = |peer: &PeerId| {
+            !self.busy.contains(peer)
+                && cx.nodes.is_online(*peer)
+                && bytes.saturating_add(self.room.unreported(*peer)) <= available(*peer, old, cx)
+        };
+        if !new.iter().all(is_ready) {
             // Placing each of the server's other streams in vain would make the round long.
             self.busy.insert(from);
             return MoveDecision::Wait;
         }
 
-        match check_evacuated(old, from, group, cx) {
-            Some(group) => MoveDecision::Start(Box::new(group), new.first().copied()),
-            None => MoveDecision::Drop,
+        let Some(group) = check_evacuated(old, from, group, cx) else { return MoveDecision::Drop };
+        for peer in &new {
+            self.room.record_arrival(*peer, bytes, cx.time);
         }
+        MoveDecision::Start(Box::new(group), new.first().copied())
     }
+
+    /// The group of a stream that leaves `from`, and its new peers. Those are neither `unfit` nor
+    /// evacuated themselves.
+    fn replace(
+        &mut self,
+        old: &StreamAssignment,
+        from: PeerId,
+        unfit: &[PeerId],
+        cx: &mut ClusterContext<'_>,
+    ) -> (Option<Group>, Vec<PeerId>) {
+        let mut ignored: Vec<PeerId> = old.group.queued_moves.iter().map(|it| it.from).collect();
+        ignored.extend(unfit);
+        let loads = self.loads(cx);
+        let group = cx.plan_with(loads, |planner, _| {
+            planner.replace_peers(old, &[from], Departure::Evacuate, &ignored)
+        });
+        let target = group.iter().flat_map(|group| group.target(0)).copied();
+        let new = target.filter(|peer| !old.group.has(*peer)).collect();
+        (group, new)
+    }
+}
+
+/// The bytes that a server has free for a stream, going by its statistics.
+fn available(peer: PeerId, stream: &StreamAssignment, cx: &ClusterContext<'_>) -> u64 {
+    cx.nodes.get(peer).map_or(0, |node| node.available(stream.stream.config.storage, 0))
 }
 
 #[cfg(test)]

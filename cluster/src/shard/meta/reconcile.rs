@@ -3,6 +3,7 @@
 //!
 //! Invariant: a stream has at most one queued task that remaps its consumers.
 
+use super::evacuation_room::EvacuationRoom;
 use super::leader_queue::LeaderQueue;
 use super::state::Meta;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
@@ -30,9 +31,14 @@ pub(crate) struct Reconciler {
     queue: LeaderQueue,
     /// Streams whose consumers a queued task goes on remapping, with the name of the next consumer.
     remapping: BTreeMap<Asset, String>,
+    room: EvacuationRoom,
 }
 
 impl Reconciler {
+    pub(crate) fn room_mut(&mut self) -> &mut EvacuationRoom {
+        &mut self.room
+    }
+
     /// Queues work behind all earlier tasks.
     pub(crate) fn add_task(
         &mut self,

@@ -1,0 +1,139 @@
+//! What an evacuation needs to know to choose a server with room: how large the next stream is, and
+//! what servers have received since their last statistics.
+//!
+//! Assignments do not say how large a stream is, so the meta leader asks when its turn has come.
+//!
+//! Invariant: each evacuated server has one inquiry at a time, which ends after [`TIMEOUT`].
+
+use crate::meta::assignment::StreamAssignment;
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use crate::shard::ClusterContext;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::task::Poll;
+
+/// What follows the inbox in the subject of a reply.
+pub(crate) const REPLY_TOKEN: &str = "size";
+/// How long a stream has to report its size.
+const TIMEOUT: Time = Time::from_secs(2);
+/// A stream that still waits for its destination after this long is asked again.
+const VALID_FOR: Time = Time::from_secs(10);
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct EvacuationRoom {
+    /// The inquiries, by evacuated server.
+    inquiries: BTreeMap<PeerId, Inquiry>,
+    /// The number of inquiries so far.
+    sent: u64,
+    /// The bytes that went to a server, and when it was last seen busy with a move.
+    arrivals: BTreeMap<PeerId, (u64, Time)>,
+}
+
+struct Inquiry {
+    group: String,
+    reply: String,
+    asked_at: Time,
+    bytes: Option<u64>,
+}
+
+/// The bytes that a stream holds, if this is the info of its leader.
+pub(crate) fn size_in(info: &[u8]) -> Option<u64> {
+    let info: Value = serde_json::from_slice(info).ok()?;
+    info.pointer("/cluster/leader").and(info.pointer("/state/bytes"))?.as_u64()
+}
+
+impl EvacuationRoom {
+    /// Forgets old sizes, and the arrivals that statistics show. Streams are joining or leaving the
+    /// `busy` servers.
+    pub(super) fn expire(&mut self, busy: &BTreeSet<PeerId>, cx: &ClusterContext<'_>) {
+        self.inquiries.retain(|_, it| cx.time < it.asked_at + VALID_FOR);
+        self.arrivals.retain(|peer, (_, busy_at)| {
+            if busy.contains(peer) {
+                *busy_at = cx.time;
+            }
+            cx.nodes.get(*peer).is_some_and(|node| node.seen <= *busy_at)
+        });
+    }
+
+    /// The size of the stream that leaves `from` next; `None` if no leader has reported it in time.
+    /// The reply comes under `inbox`.
+    pub(super) fn poll_size(
+        &mut self,
+        stream: &StreamAssignment,
+        from: PeerId,
+        inbox: &str,
+        cx: &mut ClusterContext<'_>,
+    ) -> Poll<Option<u64>> {
+        if let Some(it) = self.inquiries.get(&from).filter(|it| it.group == stream.group.name) {
+            let has_ended = it.bytes.is_some() || it.asked_at + TIMEOUT <= cx.time;
+            return if has_ended { Poll::Ready(it.bytes) } else { Poll::Pending };
+        }
+
+        self.sent += 1;
+        let reply = format!("{inbox}{REPLY_TOKEN}.{}", self.sent);
+        cx.send_request(&format!("$JSC.SI.{}.{}", stream.account(), stream.name()), &reply, b"");
+        let group = stream.group.name.clone();
+        self.inquiries.insert(from, Inquiry { group, reply, asked_at: cx.time, bytes: None });
+        Poll::Pending
+    }
+
+    /// Handles a reply to an inquiry.
+    pub(crate) fn on_reply(&mut self, subject: &str, payload: &[u8]) {
+        if let Some(inquiry) = self.inquiries.values_mut().find(|it| it.reply == subject) {
+            inquiry.bytes = size_in(payload).or(inquiry.bytes);
+        }
+    }
+
+    /// The most bytes that evacuations have brought to a server and that its statistics lack.
+    pub(super) fn unreported(&self, peer: PeerId) -> u64 {
+        self.arrivals.get(&peer).map_or(0, |(bytes, _)| *bytes)
+    }
+
+    /// Records that a stream of that size begins to move to a server.
+    pub(super) fn record_arrival(&mut self, peer: PeerId, bytes: u64, now: Time) {
+        let sum = self.unreported(peer).saturating_add(bytes);
+        self.arrivals.insert(peer, (sum, now));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::balancing::{finish, grown};
+    use crate::shard::tests::membership::dismiss;
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+
+    /// The stream went to a server whose limit it exceeded, which then refused all publishes.
+    #[test]
+    fn an_evacuated_stream_goes_where_it_fits_or_stays() {
+        for replicas in [1, 3] {
+            let mut cluster = TestCluster::new(5);
+            cluster.add_stream(json!({ "num_replicas": replicas }));
+            cluster.fill(0..100);
+            let peers = cluster.settled("S");
+            let spare: Vec<usize> = (0..5).filter(|server| !peers.contains(server)).collect();
+            spare.iter().for_each(|server| cluster.profiles[*server].max_store = 1_000);
+            cluster.seconds(11);
+            dismiss(&mut cluster, "SERVER.EVACUATE", peers[0]);
+            finish(&mut cluster);
+            assert_eq!(cluster.settled("S"), peers);
+            assert!(cluster.log().contains("no server has room"));
+
+            cluster.profiles[spare[0]].max_store = 100_000;
+            cluster.seconds(11);
+            dismiss(&mut cluster, "SERVER.EVACUATE", peers[0]);
+            let counts = finish(&mut cluster);
+            assert_eq!((counts[peers[0]], counts[spare[0]]), (0, 1));
+        }
+    }
+
+    #[test]
+    fn a_stream_that_does_not_report_its_size_is_evacuated_all_the_same() {
+        let mut cluster = grown(2, 1);
+        cluster.drop_messages(".size.", None);
+        dismiss(&mut cluster, "SERVER.EVACUATE", 0);
+        assert_eq!(finish(&mut cluster), [0, 2, 2, 2]);
+    }
+}
