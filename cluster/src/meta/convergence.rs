@@ -224,10 +224,12 @@ pub struct View<'a> {
     pub group: &'a Group,
     /// Replicas of the configuration.
     pub replicas: usize,
-    /// The members of the group, with the leader.
+    /// The members of the group, with the leader, in the order in which they were added.
     pub members: &'a [Member],
     /// A change of members is not committed yet.
     pub is_changing: bool,
+    /// That change adds the last member, and the leader can take it back.
+    pub is_adding: bool,
     /// The log has a snapshot.
     pub has_snapshot: bool,
     /// The members of the meta group.
@@ -298,6 +300,16 @@ impl View<'_> {
         current > peers.len() / 2
     }
 
+    /// Whether a member answers. Unlike [`Member::online`], this includes one in lame duck mode.
+    fn is_heard(&self, peer: PeerId) -> bool {
+        peer == self.own || (self.silence)(peer).is_some_and(|ago| ago < HEARD)
+    }
+
+    /// Whether this is a stream with a consumer on `peer`, which would be deleted with the replica.
+    fn has_consumer_on(&self, peer: PeerId) -> bool {
+        matches!(&self.kind, Kind::Stream(all) if all.iter().any(|(_, on)| on.contains(&peer)))
+    }
+
     /// Picks a caught-up successor from `among`.
     fn successor(&self, among: &[PeerId]) -> Option<PeerId> {
         among.iter().copied().find(|peer| *peer != self.own && self.is_current(*peer))
@@ -326,6 +338,9 @@ pub fn next(view: &View<'_>) -> MigrationAction {
     };
     if desired.term != view.term {
         return MigrationAction::Ask(view.ask(desired));
+    }
+    if let Some(peer) = blocking_newcomer(view, desired) {
+        return MigrationAction::Remove(peer);
     }
 
     if !view.has_snapshot {
@@ -382,6 +397,10 @@ pub fn next(view: &View<'_>) -> MigrationAction {
     if matches && !unwanted.is_empty() {
         return leave_behind(view, desired, &unwanted);
     }
+    // A peer that is no member any more stays assigned until its consumers have left it.
+    if view.group.peers.iter().any(|peer| !members.contains(peer) && view.has_consumer_on(*peer)) {
+        return MigrationAction::Ask(view.ask_for(view.group.peers.clone(), desired));
+    }
     MigrationAction::Ask(Reconcile { matches, ..view.ask_for(members, desired) })
 }
 
@@ -435,6 +454,27 @@ pub fn next_without_desired_state(view: &View<'_>) -> MigrationAction {
     drop_one(view, &leaving, target).unwrap_or_else(|| MigrationAction::Finish(target.to_vec()))
 }
 
+/// The member that was added last, if it is silent, and the others are a quorum only without it.
+/// The leader must remove it before it steps down for lack of a quorum: nobody could be elected
+/// then. A peer that is still wanted stays assigned, and [`add_one`] adds it when it answers again.
+fn blocking_newcomer(view: &View<'_>, desired: &Desired) -> Option<PeerId> {
+    let newcomer = view.members.last()?.peer;
+    let heard = view.members.iter().filter(|member| view.is_heard(member.peer)).count();
+    if view.is_heard(newcomer) || 2 * heard != view.members.len() {
+        return None;
+    }
+    if view.is_changing {
+        return view.is_adding.then_some(newcomer);
+    }
+
+    // A committed membership never shrinks below the configured replicas. A scale-down first
+    // chooses who stays, and a peer that is not wanted would lose its copy.
+    let is_spare = view.members.len() > view.replicas
+        && !desired.scale_down
+        && (desired.peers.contains(&newcomer) || view.majority_is_current(&desired.peers));
+    is_spare.then_some(newcomer)
+}
+
 /// Removes one of these members, this server last.
 fn drop_one(view: &View<'_>, gone: &[PeerId], wanted: &[PeerId]) -> Option<MigrationAction> {
     let others = gone.iter().filter_map(|peer| view.member(*peer));
@@ -466,10 +506,8 @@ fn add_one(view: &View<'_>, desired: &Desired) -> Option<MigrationAction> {
 
 /// Removes an unwanted member once the others can do without it.
 fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> MigrationAction {
-    if let Kind::Stream(consumers) = &view.kind {
-        let holds =
-            |(_, peers): &&(&str, &[PeerId])| peers.iter().any(|peer| unwanted.contains(peer));
-        if consumers.iter().any(|consumer| holds(&consumer)) {
+    if matches!(view.kind, Kind::Stream(_)) {
+        if unwanted.iter().any(|peer| view.has_consumer_on(*peer)) {
             // The request prompts the meta leader to move those consumers. A Go server moves
             // them only to peers that were reported as members.
             return MigrationAction::Ask(view.ask_for(view.group.peers.clone(), desired));
@@ -553,6 +591,7 @@ mod tests {
                 replicas,
                 members: &seen,
                 is_changing: false,
+                is_adding: false,
                 has_snapshot: true,
                 servers: &[A, B, C, D],
                 silence: &|_| Some(Duration::ZERO),
@@ -643,6 +682,7 @@ mod tests {
                 replicas: 1,
                 members,
                 is_changing: false,
+                is_adding: false,
                 has_snapshot: true,
                 servers: &[A, B],
                 silence: &|_| None,
@@ -669,6 +709,7 @@ mod tests {
                 replicas: 3,
                 members: &[current(A), current(B), current(C), newcomer],
                 is_changing: false,
+                is_adding: false,
                 has_snapshot: true,
                 servers: &[A, B, C, D],
                 silence: &|_| None,
@@ -678,6 +719,60 @@ mod tests {
         assert!(matches!(step(false, 0), MigrationAction::Wait("catchup", _)));
         assert_eq!(step(true, 2), MigrationAction::StepDown(Some(B)));
         assert_eq!(step(true, 0), MigrationAction::StepDown(Some(D)));
+    }
+
+    /// The step of the leader `A`, whose stream is assigned to `A` and the silent `B`.
+    fn step_without_b(
+        members: &[PeerId],
+        target: &[PeerId],
+        is_adding: bool,
+        consumer: &[PeerId],
+    ) -> MigrationAction {
+        let member =
+            |peer: &PeerId| Member { peer: *peer, online: *peer == A, lag: 0, has_messages: true };
+        let members: Vec<Member> = members.iter().map(member).collect();
+        let assigned = group(&[A, B], Some(Desired { term: 1, ..desired(target, false) }));
+        let consumers = [("c", consumer)];
+        next(&View {
+            own: A,
+            term: 1,
+            group: &assigned,
+            replicas: target.len(),
+            members: &members,
+            is_changing: is_adding,
+            is_adding,
+            has_snapshot: true,
+            servers: &[A, B],
+            silence: &|_| None,
+            kind: Kind::Stream(&consumers),
+        })
+    }
+
+    #[test]
+    fn a_silent_newcomer_is_removed_unless_it_has_become_a_configured_replica() {
+        for (target, is_adding, is_removed) in [
+            (vec![B], true, true),
+            (vec![B], false, true),
+            (vec![A], false, true),
+            (vec![A, B], true, true),
+            (vec![A, B], false, false),
+        ] {
+            let step = step_without_b(&[A, B], &target, is_adding, &[B]);
+            assert_eq!(step == MigrationAction::Remove(B), is_removed, "{target:?} {is_adding}");
+        }
+        assert!(matches!(
+            step_without_b(&[A], &[B], false, &[A]),
+            MigrationAction::Wait("quorum", _)
+        ));
+    }
+
+    #[test]
+    fn a_former_member_stays_assigned_while_it_has_a_consumer() {
+        for (host, assigned) in [(B, vec![A, B]), (A, vec![A])] {
+            let step = step_without_b(&[A], &[A], false, &[host]);
+            let MigrationAction::Ask(request) = &step else { panic!("{step:?}") };
+            assert_eq!(request.meta_peers, Some(assigned));
+        }
     }
 
     #[test]

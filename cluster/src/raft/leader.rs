@@ -196,15 +196,29 @@ impl Raft {
         Ok(())
     }
 
+    /// The member of a managed group that this leader has added, while that is not committed.
+    pub fn pending_member(&self) -> Option<PeerId> {
+        let Role::Leader(leader) = &self.role else { return None };
+        self.members
+            .added_after(self.commit)
+            .filter(|_| self.managed && leader.first <= self.commit)
+    }
+
     /// Removes a member. In `_meta_`, this is refused while the rest would have no quorum of
     /// working members.
+    ///
+    /// The removal of the [pending member](Raft::pending_member) does not wait for the commit of its
+    /// addition, which may need that very member. It restores the committed membership, so there
+    /// are still only two, and their majorities overlap.
     pub fn remove_peer(
         &mut self,
         peer: PeerId,
         now: Time,
         effects: &mut Effects,
     ) -> Result<(), RaftError> {
-        self.may_change_members()?;
+        if self.pending_member() != Some(peer) {
+            self.may_change_members()?;
+        }
         if !self.members.contains(peer) {
             return Err(RaftError::PeerNotFound);
         }

@@ -61,6 +61,12 @@ impl Members {
         self.changes.last().is_some_and(|(at, _)| *at > index)
     }
 
+    /// The member that the log's last change adds, if that comes after this entry.
+    pub(super) fn added_after(&self, index: Index) -> Option<PeerId> {
+        let (at, change) = self.changes.last()?;
+        peer_of(change).filter(|_| *at > index && change.kind == EntryKind::AddPeer)
+    }
+
     /// Whether an entry after `from`, up to and including `to`, changes the membership.
     pub(super) fn changed_between(&self, from: Index, to: Index) -> bool {
         self.changes.iter().any(|(at, _)| *at > from && *at <= to)

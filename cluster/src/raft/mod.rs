@@ -17,6 +17,7 @@
 //!    leader's whole log.
 //! 4. Members change one at a time, and not before the leader has committed an entry of its own
 //!    term (`leader`). So the majorities before and after a change have a member in common.
+//!    Taking back an uncommitted addition brings no third membership.
 //! 5. A member that has lost entries or votes does not count as one that never had them
 //!    (`recovery`).
 //!

@@ -269,6 +269,29 @@ fn members_are_removed_one_at_a_time() {
 }
 
 #[test]
+fn an_uncommitted_addition_can_be_taken_back_and_allows_no_other_change() {
+    let mut group = Group::new(3);
+    let leader = group.leader().unwrap();
+    let dead = group.followers()[0];
+    group.stop(dead);
+    group.with(leader, |raft, now, effects| raft.add_peer(id(3), now, effects).unwrap());
+    group.propose(leader, "a");
+    group.run(SECOND);
+    assert_eq!(group.applied(leader), "");
+
+    let refused = Err(RaftError::MembershipChange);
+    group.with(leader, |raft, now, effects| {
+        assert_eq!(raft.remove_peer(id(dead), now, effects), refused);
+        assert_eq!(raft.remove_peer(id(3), now, effects), Ok(()));
+        assert_eq!(raft.remove_peer(id(dead), now, effects), refused);
+        assert_eq!(raft.add_peer(id(4), now, effects), refused);
+    });
+    group.run(SECOND);
+    assert_eq!(group.applied(leader), "a");
+    assert_eq!(group.raft(leader).committed_members(), peers(3));
+}
+
+#[test]
 fn a_forwarded_removal_of_nobody_changes_nothing() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();

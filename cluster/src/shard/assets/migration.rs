@@ -313,6 +313,7 @@ impl Migrations {
             replicas,
             members: &members,
             is_changing: raft.membership_change_in_progress(),
+            is_adding: raft.pending_member().is_some(),
             has_snapshot: raft.log_start().index > Index(0),
             servers: cx.meta_members(),
             silence: &silence,

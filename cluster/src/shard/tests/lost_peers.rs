@@ -1,0 +1,88 @@
+//! Streams whose new peer dies during a change, or that lose all their peers.
+
+use super::membership::dismiss;
+use super::moves::with_messages;
+use super::operator::assert_has;
+use super::reconfiguration::{cancel_move, peer_ids, placed_in};
+use super::scaling::replicas;
+use super::script::numbers;
+use super::test_cluster::TestCluster;
+use serde_json::json;
+
+/// Three servers, and the one that has the only replica of `S` and its consumer.
+fn unreplicated() -> (TestCluster, usize) {
+    let mut cluster = with_messages(TestCluster::new(3), replicas(1));
+    let host = cluster.leading("S");
+    (cluster, host)
+}
+
+/// The new peer counted towards the quorum, so its death stopped a stream that had all its replicas.
+#[test]
+fn a_single_replica_goes_on_when_its_new_peer_dies_during_the_copy() {
+    for (change, is_committed, end) in [
+        ("move", false, "cancel"),
+        ("move", true, "cancel"),
+        ("move", true, "return"),
+        ("evacuate", false, "STREAM.PEER.REMOVE"),
+        ("evacuate", true, "SERVER.REMOVE"),
+        ("scale", false, "return"),
+    ] {
+        println!("{change}, committed: {is_committed}, {end}");
+        let (mut cluster, source) = unreplicated();
+        cluster.make_meta_leader(source);
+        cluster.mute(&["$JSC.R."]);
+        match change {
+            "move" => cluster.begin_edit(placed_in(&format!("s{}", (source + 1) % 3))),
+            "scale" => cluster.begin_edit(replicas(3)),
+            _ => {
+                let body = json!({ "peer": format!("s{source}") }).to_string();
+                cluster.publish(source, "$JS.API.STREAM.PEER.EVACUATE.S", "nobody", "", &body);
+            }
+        }
+
+        let pending = |cluster: &TestCluster| {
+            let peer = cluster.raft_of(source, "S")?.pending_member()?;
+            peer_ids(0..3).iter().position(|it| *it == peer)
+        };
+        cluster.run_until(|cluster| pending(cluster).is_some());
+        let newcomer = pending(&cluster).expect("a new member");
+        if is_committed {
+            cluster.seconds(2);
+        }
+        cluster.kill(newcomer, false);
+        cluster.mute(&[]);
+        cluster.seconds(25);
+        cluster.fill(10..11);
+        assert_eq!(cluster.consume("c", 3), numbers(4..7));
+
+        match end {
+            "cancel" => assert_has!(cancel_move(&mut cluster), { "error": null }),
+            "return" => cluster.start(newcomer),
+            call => assert_has!(dismiss(&mut cluster, call, newcomer), { "success": true }),
+        }
+        cluster.converge();
+        assert_eq!(cluster.peers("S").contains(&newcomer), end == "return");
+        assert_eq!(cluster.content("S"), numbers(0..11));
+        assert_eq!(cluster.consume("c", 10), numbers(7..11));
+    }
+}
+
+#[test]
+fn three_replicas_go_on_when_the_cluster_that_they_move_to_dies() {
+    let mut cluster = with_messages(TestCluster::super_cluster(&[4, 3]), placed_in("C0"));
+    cluster.make_meta_leader(0);
+    let origin = cluster.peers("S");
+    cluster.discard_log(Some("S"));
+    cluster.drop_messages("$JSC.SYNC", None);
+    cluster.update("S", placed_in("C1"));
+    cluster.seconds(10);
+
+    (4..7).for_each(|server| cluster.kill(server, false));
+    cluster.drop_nothing();
+    cluster.seconds(25);
+    cluster.fill(10..11);
+    assert_has!(cancel_move(&mut cluster), { "error": null });
+    cluster.converge();
+    assert_eq!((cluster.peers("S"), cluster.content("S")), (origin, numbers(0..11)));
+    assert_eq!(cluster.consume("c", 10), numbers(4..11));
+}
