@@ -385,24 +385,29 @@ impl Planner<'_> {
         ignored: &[PeerId],
     ) -> Option<Group> {
         let target = old.target_peers();
-        let cluster = &*self.cluster_of(&old.group);
+        let mut cluster = self.cluster_of(&old.group);
         let kept: Vec<PeerId> = target.iter().copied().filter(|p| !leaving.contains(p)).collect();
         let mut excluded = old.group.excluded.clone();
         excluded.retain(|peer| self.choice.members.contains(peer));
         let skipped = [leaving, ignored, &excluded].concat();
-        let clusters = [cluster.to_owned()];
+        let clusters = [cluster.clone()];
         let replicas = old.replicas();
         let placed = (kept.len() + 1..=replicas).rev().find_map(|size| {
             self.place(&old.stream.config, size, &clusters, (&kept, &skipped)).ok()
         });
-        let peers = placed.map_or(kept, |place| place.peers);
+        let mut peers = placed.map_or(kept, |place| place.peers);
+        if peers.is_empty() && departure == Departure::Remove {
+            // A move has lost its last possible destination, so the stream stays where it is.
+            peers.extend(old.group.peers.iter().copied().filter(|peer| !leaving.contains(peer)));
+            cluster.clone_from(&old.group.cluster);
+        }
 
         let drops = departure == Departure::Remove && leaving.iter().any(|p| old.group.has(*p));
         if peers.is_empty() || (peers == target && !drops) {
             return None;
         }
 
-        let mut group = self.retarget('S', &old.group, peers, cluster);
+        let mut group = self.retarget('S', &old.group, peers, &cluster);
         if let Some(desired) = &mut group.desired {
             desired.is_move = old.is_moving();
             desired.scale_down = desired.peers.len() > replicas;

@@ -120,8 +120,8 @@ impl Raft {
     }
 
     /// Removes members without writing a log entry, from a managed group that cannot elect a leader
-    /// because of them. The meta layer must have removed them already. Returns the peers that were
-    /// evicted.
+    /// because of them. The meta layer must have removed them already. If no member is left, this
+    /// server becomes the only one, so no other may be assigned. Returns the peers that were evicted.
     pub fn evict(
         &mut self,
         peers: &[PeerId],
@@ -134,16 +134,20 @@ impl Raft {
         if self.leader().is_some() {
             return Err(RaftError::NotLeaderless);
         }
-        let voters = self.members.at(self.commit).peers;
-        let others = |peer: &&PeerId| **peer != self.id && !peers.contains(peer);
-        if voters.iter().filter(others).count() > voters.len() / 2 {
+        // An uncommitted change counts in elections too, and a restart forgets what is committed.
+        let committed = self.members.at(self.commit);
+        let before = self.members.current().clone();
+        let others_are_quorum = |voters: &[PeerId]| {
+            let others = voters.iter().filter(|peer| **peer != self.id && !peers.contains(peer));
+            others.count() > voters.len() / 2
+        };
+        if others_are_quorum(&committed.peers) || others_are_quorum(&before.peers) {
             return Err(RaftError::QuorumPossible);
         }
 
-        let before = self.members.current().clone();
         let evicted: Vec<PeerId> = peers
             .iter()
-            .filter(|peer| **peer != self.id && voters.contains(peer))
+            .filter(|peer| **peer != self.id && self.may_be_member(**peer))
             .copied()
             .collect();
         if !evicted.is_empty() {
@@ -310,8 +314,7 @@ impl Raft {
         // A member that is being removed may be the only one with the removal entry. Then no other
         // member can be elected, and the removal completes only if this member leads once more. The
         // Go server waits forever.
-        let is_member =
-            self.members.contains(self.id) || self.members.at(self.commit).peers.contains(&self.id);
+        let is_member = self.may_be_member(self.id);
         // The commit index is forgotten in a restart, so the server may not know that others still
         // count on it. And a damaged member votes for nobody whose log is worse than that of any
         // server it has heard from.

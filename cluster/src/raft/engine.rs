@@ -380,6 +380,11 @@ impl Raft {
         self.members.at(self.commit)
     }
 
+    /// Whether `peer` is a member with or without the uncommitted changes.
+    pub fn may_be_member(&self, peer: PeerId) -> bool {
+        self.members.contains(peer) || self.committed_members().peers.contains(&peer)
+    }
+
     /// Whether a change of members is not committed yet.
     pub fn membership_change_in_progress(&self) -> bool {
         self.members.changed_after(self.commit)

@@ -114,7 +114,7 @@ impl Members {
     }
 
     /// Removes `peers` without a log entry, and drops every change after `committed` that concerns
-    /// them or `own`.
+    /// them or `own`. If nobody is left, `own` is the only member.
     pub(super) fn evict(&mut self, peers: &[PeerId], own: PeerId, committed: Index) {
         self.changes.retain(|(at, change)| {
             let about = peer_of(change);
@@ -122,6 +122,9 @@ impl Members {
         });
         let mut state = self.at(Index(u64::MAX));
         state.peers.retain(|peer| !peers.contains(peer));
+        if state.peers.is_empty() {
+            state.peers.push(own);
+        }
         state.cluster_size = state.peers.len() as u32;
         self.replace(state);
     }

@@ -782,6 +782,18 @@ fn a_group_that_lost_its_majority_evicts_the_removed() {
 }
 
 #[test]
+fn a_member_whose_addition_is_not_committed_is_evicted_too() {
+    let mut group = Group::new(1);
+    group.with(0, |raft, now, effects| raft.add_peer(id(1), now, effects).unwrap());
+    group.propose(0, "a");
+    group.run(60 * SECOND);
+    let evicted = group.with(0, |raft, now, effects| raft.evict(&[id(1)], now, effects));
+    assert_eq!(evicted, Ok(vec![id(1)]));
+    group.wait_for_leader();
+    assert_eq!(group.applied(0), "a");
+}
+
+#[test]
 fn a_leader_that_hears_from_nobody_steps_down() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();

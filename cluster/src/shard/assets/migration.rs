@@ -203,7 +203,8 @@ impl Migrations {
         let Some((term, _)) = leads else {
             let removed = group.desired.iter().flat_map(|desired| &desired.removed);
             let removed: Vec<PeerId> = removed.copied().filter(|peer| !group.has(*peer)).collect();
-            return evict(id, asset, &removed, cx);
+            let is_only_peer = group.peers == [cx.own];
+            return evict(id, asset, &removed, is_only_peer, cx);
         };
 
         let stream = Asset { consumer: None, ..asset.clone() };
@@ -557,9 +558,18 @@ fn finish_move(asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
 
 /// Evicts peers that an operator has removed, from a group that cannot elect a leader while it
 /// counts them. Returns whether the group must be checked again.
-fn evict(id: GroupId, asset: &Asset, removed: &[PeerId], cx: &mut ClusterContext<'_>) -> bool {
-    let members = cx.groups.raft(id).map(|raft| raft.committed_members().peers).unwrap_or_default();
-    if !members.contains(&cx.own) || !removed.iter().any(|peer| members.contains(peer)) {
+fn evict(
+    id: GroupId,
+    asset: &Asset,
+    removed: &[PeerId],
+    is_only_peer: bool,
+    cx: &mut ClusterContext<'_>,
+) -> bool {
+    let Some(raft) = cx.groups.raft(id) else { return false };
+    // The source of a move leaves the members before it leaves the assignment. Several such servers
+    // would each found a group of their own.
+    let may_go_on = is_only_peer || raft.committed_members().peers.contains(&cx.own);
+    if !may_go_on || !removed.iter().any(|peer| raft.may_be_member(*peer)) {
         return false;
     }
     if cx.shards.view().leader.is_some()

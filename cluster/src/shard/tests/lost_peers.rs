@@ -23,6 +23,7 @@ fn a_single_replica_goes_on_when_its_new_peer_dies_during_the_copy() {
         ("move", false, "cancel"),
         ("move", true, "cancel"),
         ("move", true, "return"),
+        ("move", true, "STREAM.PEER.REMOVE"),
         ("evacuate", false, "STREAM.PEER.REMOVE"),
         ("evacuate", true, "SERVER.REMOVE"),
         ("scale", false, "return"),
@@ -85,4 +86,56 @@ fn three_replicas_go_on_when_the_cluster_that_they_move_to_dies() {
     cluster.converge();
     assert_eq!((cluster.peers("S"), cluster.content("S")), (origin, numbers(0..11)));
     assert_eq!(cluster.consume("c", 10), numbers(4..11));
+}
+
+/// Kills the destination of a move after so many changes of peers, members and leaders, and then
+/// removes it. Returns false if the stream had left its source by then.
+fn lose_destination_after(steps: usize, restarts_source: bool) -> bool {
+    println!("{steps} steps, restart: {restarts_source}");
+    let (mut cluster, source) = unreplicated();
+    let (destination, third) = ((source + 1) % 3, (source + 2) % 3);
+    cluster.make_meta_leader(third);
+    let stage = |cluster: &TestCluster| {
+        let groups = ["S", "S.c"].map(|asset| {
+            let raft = cluster.raft_of(source, asset)?;
+            Some((raft.leader(), raft.members().clone(), raft.committed_members()))
+        });
+        (cluster.assignment("S").group, groups)
+    };
+    cluster.begin_edit(placed_in(&format!("s{destination}")));
+    for _ in 0..steps {
+        let before = stage(&cluster);
+        cluster.run_until(|cluster| stage(cluster) != before);
+    }
+
+    cluster.kill(destination, false);
+    if restarts_source {
+        cluster.kill(source, false);
+        cluster.start(source);
+    }
+    cluster.seconds(25);
+    if !cluster.peers("S").contains(&source) {
+        return false;
+    }
+
+    // The stream may have no leader that could reply.
+    cluster.publish(third, "$JS.API.STREAM.CANCEL_MOVE.S", "nobody", "", "");
+    cluster.seconds(3);
+    assert_has!(dismiss(&mut cluster, "SERVER.REMOVE", destination), { "success": true });
+    cluster.converge();
+    cluster.fill(10..11);
+    assert_eq!((cluster.peers("S"), cluster.content("S")), (vec![source], numbers(0..11)));
+    // A consumer that had arrived has lost its state with the destination.
+    assert!(cluster.consume("c", 11).ends_with(&numbers(4..11)));
+    true
+}
+
+/// Only a committed member evicted, and only committed members, so the stream stayed down for good.
+#[test]
+#[ignore = "long"]
+fn the_destination_of_a_move_can_be_removed_at_any_step() {
+    for restarts_source in [false, true] {
+        let end = (1..100).find(|steps| !lose_destination_after(*steps, restarts_source));
+        assert!(end > Some(8), "{end:?}");
+    }
 }
