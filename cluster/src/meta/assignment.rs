@@ -12,8 +12,9 @@ use jetstream::config::{ConsumerConfig, StreamConfig};
 use jetstream::consumer::store::state::ConsumerState;
 use jetstream::metadata::Metadata;
 use jetstream::stream::sourcing::RestorePoint;
-use jetstream::util::time::DateTime;
+use jetstream::util::time::{DateTime, Timestamp};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Who asked for an asset.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -273,6 +274,23 @@ impl StreamAssignment {
     /// The same stream with another group, and no request to answer.
     pub fn with_group(&self, group: Group) -> StreamAssignment {
         StreamAssignment { group, reply: String::new(), restore_state: None, ..self.clone() }
+    }
+
+    /// Gives the stream a new identity, because it starts again without its messages. Stored files
+    /// and sources tell one history of a name from another by the creation time.
+    pub(crate) fn start_over(&mut self, now: Timestamp) {
+        // An earlier meta leader's clock may have been ahead.
+        let earliest = self.created.to_timestamp().saturating_add(Duration::from_nanos(1));
+        self.created = now.max(earliest).to_date_time();
+        self.restore_point = None;
+    }
+
+    /// Whether this is the stream of `earlier` after [`StreamAssignment::start_over`]. One that was
+    /// deleted and created again has another subject for catch-ups.
+    pub(crate) fn has_started_over_since(&self, earlier: &StreamAssignment) -> bool {
+        self.created.to_timestamp() > earlier.created.to_timestamp()
+            && self.sync == earlier.sync
+            && !self.sync.is_empty()
     }
 
     /// The account that the stream is in.

@@ -326,14 +326,16 @@ impl Assignments {
             wanted.insert(key, (stream, consumers));
         }
 
-        // A stream with another creation time and another group only shares the name.
+        // A stream that was deleted and created again only shares the name.
         let mut changes = Vec::new();
         let present: Vec<Arc<StreamAssignment>> =
             self.all().map(|stream| stream.assignment.clone()).collect();
         for stream in present {
             let key = (stream.account().to_owned(), stream.name().to_owned());
             let stays = wanted.get(&key).is_some_and(|(new, _)| {
-                new.created == stream.created || new.group.name == stream.group.name
+                new.created == stream.created
+                    || new.group.name == stream.group.name
+                    || new.has_started_over_since(&stream)
             });
             if !stays {
                 self.remove_stream(stream, String::new(), &mut changes);

@@ -171,6 +171,11 @@ impl Group {
         self.peers.contains(&peer)
     }
 
+    /// Whether a server runs the asset in both groups.
+    pub(crate) fn shares_peer_with(&self, other: &Group) -> bool {
+        self.peers.iter().any(|peer| other.has(*peer))
+    }
+
     /// Whether a server runs the asset or is to run it.
     pub fn involves(&self, peer: PeerId) -> bool {
         self.has(peer) || self.desired.as_ref().is_some_and(|desired| desired.peers.contains(&peer))
@@ -197,7 +202,7 @@ impl Group {
     /// that an empty peer could be elected.
     pub fn with_roles_of_scale_up(&self, before: &Group, own: PeerId) -> Option<Group> {
         let grows = self.desired.is_none()
-            && self.peers.iter().any(|peer| before.has(*peer))
+            && self.shares_peer_with(before)
             && self.peers.iter().any(|peer| !before.has(*peer));
         if !grows || (before.is_replicated() && before.has(own)) {
             return None;

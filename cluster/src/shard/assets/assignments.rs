@@ -375,7 +375,10 @@ impl Hosting {
         if attempt.origin == Origin::Unconfirmed && is_stored_as_assigned(new, cx) != Ok(true) {
             return Poll::Ready(());
         }
-        if attempt.origin != Origin::Unconfirmed {
+        // The last peer is removed like any other, so that its clients follow their consumers.
+        let is_removed = !new.group.has(cx.own)
+            && old.is_some_and(|old| old.group.has(cx.own) && new.has_started_over_since(old));
+        if attempt.origin != Origin::Unconfirmed && !is_removed {
             ready!(self.orphans.set_aside_namesake(new, assets, cx));
         }
 
@@ -426,7 +429,7 @@ impl Hosting {
                     self.accounts.insert(account.to_owned());
                     // Between the assignments of two snapshots, the stream may have moved.
                     if let Some(old) = old.filter(|_| attempt.origin == Origin::Log)
-                        && !old.group.peers.iter().any(|peer| new.group.has(*peer))
+                        && !old.group.shares_peer_with(&new.group)
                     {
                         let removed = cx.nodes.names(&old.group.peers);
                         let cause = format!("Its messages were only on {removed}.");

@@ -103,7 +103,7 @@ impl Reconciler {
     ) {
         self.add_task(move |reconciler, cx| {
             if let Ok(current) = cx.meta.planned_stream(stream.account(), stream.name())
-                && current.created == stream.created
+                && (current.created == stream.created || current.has_started_over_since(&stream))
             {
                 task(reconciler, &current, cx);
             }
@@ -116,6 +116,12 @@ impl Reconciler {
         mut new: StreamAssignment,
         cx: &mut ClusterContext<'_>,
     ) {
+        // A removed peer may return with other messages under the same sequences.
+        let old = cx.meta.planned_stream(new.account(), new.name());
+        if old.is_ok_and(|old| !old.group.shares_peer_with(&new.group)) {
+            new.start_over(cx.now);
+        }
+
         remap_before_return(&new, cx);
         if cx.nodes.has_old_peer(&new.group) {
             let replicas = new.replicas();

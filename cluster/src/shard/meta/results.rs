@@ -103,19 +103,21 @@ impl Report {
             if !self.is_update && !group.is_empty() && *group != failed.group.name {
                 return;
             }
+            // A stream that has started over has a new creation time too, but no client waits for it.
+            let is_creation = is_new(failed.created) && !failed.reply.is_empty();
             // The group's leader answers the client, and the peer that failed tries again.
-            if is_new(failed.created)
+            if is_creation
                 && !self.is_about_restore(failed)
                 && creations.leaves_quorum(&failed.group, self.peer, cx.time)
             {
                 return;
             }
-            if is_new(failed.created) && self.lacks_room() && place_farther(failed, cx) {
+            if is_creation && self.lacks_room() && place_farther(failed, cx) {
                 return;
             }
 
             // A restore can take any time, and clients cannot use its stream before it ends.
-            let removes = is_new(failed.created) || self.is_about_restore(failed);
+            let removes = is_creation || self.is_about_restore(failed);
             let removal = StreamAssignment { reply: String::new(), ..(**failed).clone() };
             (failed.reply.clone(), removes.then_some(Op::RemoveStream(removal)))
         } else {

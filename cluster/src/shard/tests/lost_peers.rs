@@ -139,3 +139,66 @@ fn the_destination_of_a_move_can_be_removed_at_any_step() {
         assert!(end > Some(8), "{end:?}");
     }
 }
+
+/// The stream started empty under its old creation time. So the removed peer took its files for a
+/// replica, and fetched only what lay beyond them.
+#[test]
+fn a_removed_last_peer_that_is_assigned_again_brings_back_no_message() {
+    for (count, by_snapshot, is_killed) in
+        [(3, false, true), (15, false, true), (15, true, true), (15, true, false)]
+    {
+        println!("{count} messages, snapshot: {by_snapshot}, killed: {is_killed}");
+        let (mut cluster, removed) = unreplicated();
+        cluster.make_meta_leader((removed + 1) % 3);
+        cluster.cut_off(removed, true);
+        if is_killed {
+            cluster.kill(removed, false);
+        }
+        cluster.seconds(8);
+        assert_eq!(cluster.remove_peer(removed), 0);
+        cluster.fill(100..100 + count);
+        cluster.update("S", replicas(3));
+        cluster.seconds(5);
+        if by_snapshot {
+            cluster.outdate_log("");
+        }
+
+        cluster.allowing_syncs(|cluster| {
+            cluster.cut_off(removed, false);
+            if is_killed {
+                cluster.start(removed);
+            }
+            cluster.seconds(15);
+            cluster.converge();
+        });
+        assert_eq!(cluster.content("S"), numbers(100..100 + count));
+        cluster.hand_over("S.c", removed);
+        assert_eq!(cluster.consume("c", 20), numbers(100..100 + count));
+        let files = cluster.disk(removed).file_paths();
+        assert!(files.iter().any(|it| it.starts_with("/js/$SYS/.orphans")), "{files:?}");
+    }
+}
+
+/// The source waited for the sequence after its position, and so skipped the first new messages.
+#[test]
+fn a_source_gets_all_messages_of_an_origin_that_has_started_over() {
+    let (mut cluster, host) = unreplicated();
+    cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
+    cluster.seconds(3);
+    assert_eq!(cluster.content("T"), numbers(0..10));
+    assert_eq!(cluster.remove_peer(host), 0);
+    cluster.seconds(1);
+    cluster.fill(10..13);
+    cluster.seconds(45);
+    assert_eq!(cluster.content("T"), numbers(0..13));
+}
+
+#[test]
+fn a_stream_that_has_started_over_is_not_removed_as_a_failed_creation() {
+    let (mut cluster, host) = unreplicated();
+    assert_eq!(cluster.remove_peer(host), 0);
+    let report = br#"{"account":"A","stream":"S"}"#;
+    cluster.publish_as_system(0, "$SYS.JSC.STREAM.ASSIGNMENT.RESULT", "", report);
+    cluster.seconds(1);
+    assert!(cluster.assignments().consumer("A", "S", "c").is_some());
+}

@@ -40,6 +40,7 @@ fn a_stream_on_three_servers_gives_up_a_peer_and_takes_the_next_server_that_join
         let leaving = cluster.leader("S");
         cluster.make_meta_leader((leaving + 1) % 3);
         let is_refused = peers_left == 3;
+        let created = cluster.assignment("S").created;
         assert_eq!(
             error_code(&dismiss(&mut cluster, call, leaving)),
             if is_refused { 10075 } else { 0 },
@@ -50,6 +51,7 @@ fn a_stream_on_three_servers_gives_up_a_peer_and_takes_the_next_server_that_join
         assert_eq!(cluster.settled("S.c"), peers, "{case}");
         assert_eq!(cluster.meta_size(), if call == "SERVER.REMOVE" { 2 } else { 3 });
         assert_has!(cluster.send("s.a", "", "5"), { "seq": messages_left + 1 });
+        assert_eq!(cluster.assignment("S").created == created, messages_left > 0, "{case}");
 
         let settled = cluster.assignments().clone();
         change_meta_leader(&mut cluster);
