@@ -502,7 +502,10 @@ impl Hosting {
                     cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out);
                 let (id, is_new) = ready!(hosted)?;
 
-                if is_new && !is_replica && is_restart {
+                // Where there are other peers, the group's next leader reports the loss.
+                let has_no_copy =
+                    || !is_replica || (group.peers.len() == 1 && has_log(group, cx) == Ok(false));
+                if is_new && is_restart && has_no_copy() {
                     ClusterLog::new(cx.nodes, cx.out).recreated(new, &cx.settings.server_name);
                     // A stream in memory is expected to start empty.
                     if new.stream.config.storage == StorageType::File {

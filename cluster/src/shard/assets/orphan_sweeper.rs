@@ -47,7 +47,7 @@ impl OrphanSweeper {
         if std::mem::take(&mut self.is_new_member) && has_assets {
             let text = format!(
                 "JetStream started with an empty meta state, but the cluster has streams on this server: \
-                 replicated ones are refilled from their peers, others have lost their messages. \
+                 those that a peer still has are refilled, others have lost their messages. \
                  Check that {} is on the right volume",
                 cx.engine.settings().store_dir.display(),
             );

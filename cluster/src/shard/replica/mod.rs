@@ -222,8 +222,7 @@ impl Replicas {
         let id = open_group(&assignment.group, &labels, is_starting, cx);
         self.groups_of.insert(stream.into(), id);
         cx.out.set_replicated(stream.into(), true);
-        let new_until = if is_starting { Time::ZERO } else { cx.time + streams::NEW_FOR };
-        self.streams.insert(id, StreamReplica::new(id, stream, assignment, new_until));
+        self.streams.insert(id, StreamReplica::new(id, stream, assignment, is_starting, cx));
         self.choose_traffic_account(id, cx);
         id
     }

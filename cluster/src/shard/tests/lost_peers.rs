@@ -7,6 +7,7 @@ use super::reconfiguration::{cancel_move, peer_ids, placed_in};
 use super::scaling::replicas;
 use super::script::numbers;
 use super::test_cluster::TestCluster;
+use jetstream::problem::Kind;
 use serde_json::json;
 
 /// Three servers, and the one that has the only replica of `S` and its consumer.
@@ -201,4 +202,26 @@ fn a_stream_that_has_started_over_is_not_removed_as_a_failed_creation() {
     cluster.publish_as_system(0, "$SYS.JSC.STREAM.ASSIGNMENT.RESULT", "", report);
     cluster.seconds(1);
     assert!(cluster.assignments().consumer("A", "S", "c").is_some());
+}
+
+#[test]
+fn a_stream_is_reported_as_emptied_only_if_all_its_disks_are_lost() {
+    for (count, lost, messages) in
+        [(1, 1, 3), (2, 2, 3), (3, 3, 3), (2, 1, 3), (3, 2, 0), (3, 0, 0)]
+    {
+        let mut cluster = TestCluster::new(4);
+        cluster.add_stream(replicas(count));
+        cluster.fill(0..messages);
+        let peers = cluster.peers("S");
+        peers.iter().for_each(|server| cluster.kill(*server, false));
+        peers.iter().take(lost).for_each(|server| cluster.wipe(*server));
+        peers.iter().for_each(|server| cluster.start(*server));
+        cluster.seconds(30);
+        cluster.converge();
+
+        let is_reported =
+            (0..4).any(|server| cluster.findings(server).contains(&Kind::StreamEmptied));
+        assert_eq!(is_reported, lost == count, "{lost} of {count}\n{}", cluster.log());
+        assert_eq!(cluster.content("S").len(), if is_reported { 0 } else { messages });
+    }
 }

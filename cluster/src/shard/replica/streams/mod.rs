@@ -28,6 +28,7 @@ use crate::shard::groups::GroupEvent;
 use apply::Progress;
 use bytes::Bytes;
 use jetstream::config::{RetentionPolicy, StorageType};
+use jetstream::problem;
 use jetstream::shard::{GroupId, Level, StreamEntry, StreamId, Target};
 use jetstream::store::age::AgeRule;
 use jetstream::store::limits::Limits;
@@ -43,7 +44,7 @@ const CURRENT_FOR: Time = Time::from_millis(750);
 
 /// How long a new follower leaves direct gets to its leader, as one on a Go server does. Programs
 /// create a bucket, write a key and read it at once, before followers know of the commit.
-pub(super) const NEW_FOR: Time = Time::from_secs(2);
+const NEW_FOR: Time = Time::from_secs(2);
 
 /// How long a new leader waits for the meta leader before it expires messages by the age it has.
 const AWAIT_META_HEARTBEATS: u32 = 5;
@@ -70,6 +71,8 @@ pub(crate) struct StreamReplica {
     read_failure: Option<ReadFailure>,
     /// The end of [`NEW_FOR`].
     new_until: Time,
+    /// The stream had several peers before this server started, so some log should have entries.
+    expects_history: bool,
 }
 
 impl StreamReplica {
@@ -77,8 +80,10 @@ impl StreamReplica {
         id: GroupId,
         stream: StreamId,
         assignment: &StreamAssignment,
-        new_until: Time,
+        is_starting: bool,
+        cx: &ClusterContext<'_>,
     ) -> StreamReplica {
+        let is_restart = is_starting && cx.started_after(assignment.created.to_timestamp());
         StreamReplica {
             id,
             stream,
@@ -86,7 +91,8 @@ impl StreamReplica {
             name: assignment.name().to_owned(),
             group: assignment.group.name.clone(),
             sync: assignment.sync.clone(),
-            new_until,
+            new_until: if is_starting { Time::ZERO } else { cx.time + NEW_FOR },
+            expects_history: is_restart && assignment.group.peers.len() > 1,
             ..StreamReplica::default()
         }
     }
@@ -234,6 +240,7 @@ impl StreamReplica {
                 self.progress.elected_at = cx.time;
                 // Somebody must answer direct gets if it steps down at once.
                 self.new_until = Time::ZERO;
+                self.report_if_emptied(cx);
                 self.start_leading(term, cx);
                 cx.out.subscribe(system, self.id.client(), &self.sync, None, Target::Cluster);
                 let text = format!("JetStream cluster new stream leader for {}", self.label());
@@ -258,6 +265,27 @@ impl StreamReplica {
             // The assignment decides whether the replica is removed.
             GroupEvent::Removed | GroupEvent::Notice(..) => {}
             GroupEvent::Failed(error) => self.fail(error, cx),
+        }
+    }
+
+    /// Reports a stream that has lost all its replicas. Only then is an old stream's leader elected
+    /// with an empty log and an unused store. A stream in memory is expected to start empty.
+    fn report_if_emptied(&self, cx: &mut ClusterContext<'_>) {
+        let has_new_log = |raft: &Raft| raft.is_of_current_term(Index(1));
+        let has_new_files = |stream: &Stream| {
+            let config = stream.config();
+            config.storage == StorageType::File
+                && stream.last_sequence().get() < config.first_seq.max(1)
+        };
+        if self.expects_history
+            && cx.groups.raft(self.id).is_some_and(has_new_log)
+            && cx.engine.stream(self.stream).is_some_and(has_new_files)
+        {
+            let servers = cx.nodes.names(cx.groups.peers(self.id));
+            let cause = format!("Its files were missing on {servers}.");
+            let text = format!("JetStream stream {} starts empty. {cause}", self.label());
+            cx.out.log(Level::Warn, &text);
+            cx.record_damage(self.stream, problem::Kind::StreamEmptied, cause);
         }
     }
 
@@ -597,6 +625,7 @@ mod tests {
             loss: LossRecovery::default(),
             read_failure: None,
             new_until: Time::ZERO,
+            expects_history: false,
         };
         let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));
         assert_eq!(serves(&replica), (false, false));
