@@ -285,9 +285,16 @@ impl Report {
         }
         moves.sort_by_key(|(state, ..)| *state);
 
+        let leaderless = || {
+            let (_, stream, _) =
+                moves.iter().find(|(_, it, _)| move_queue::is_leaderless(it, cx))?;
+            Some(format!("{} has no leader", asset(stream.account(), stream.name(), None)))
+        };
         let waiting_for = match moves.first() {
-            Some((State::Moving, ..)) => move_queue::obstacle(cx),
-            Some((State::Queued, ..)) => move_queue::obstacle(cx).or_else(|| other_change(cx)),
+            Some((State::Moving, ..)) => move_queue::obstacle(cx).or_else(leaderless),
+            Some((State::Queued, ..)) => {
+                move_queue::obstacle(cx).or_else(leaderless).or_else(|| other_change(cx))
+            }
             _ => None,
         };
         let to_come = moves.iter().filter(|(state, ..)| *state != State::Moving);

@@ -3,38 +3,83 @@
 //! The queue is part of the assignments, so the next leader goes on with it.
 //!
 //! Invariant: a move starts only between servers that no stream is joining or leaving, and only
-//! while all peers that its stream is to have are online.
+//! while all peers that its stream is to have are online. A stream without a leader holds up
+//! no other for long.
 
 use super::reconcile::{Reconciler, check_single_move};
 use crate::meta::assignment::StreamAssignment;
-use crate::meta::assignments::Stream;
+use crate::meta::assignments::{Assignments, Stream};
 use crate::meta::balance::{self, Demand};
 use crate::meta::group::{Group, PacedMove};
 use crate::meta::op::Op;
 use crate::meta::placement::{ChosenPeers, Loads};
 use crate::meta::planner::Departure;
+use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use jetstream::shard::Level;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most moves that are started or dropped in one round.
 const MAX_PER_ROUND: usize = 32;
+/// How long a change of peers occupies its servers without a leader. An election takes less.
+const MAX_LEADERLESS: Time = Time::from_secs(15);
+
+/// Since when each stream that changes its peers has had no leader, by the name of its group.
+#[derive(Default)]
+pub(super) struct LeaderlessChanges(BTreeMap<String, Time>);
+
+impl LeaderlessChanges {
+    fn update(&mut self, assignments: &Assignments, cx: &ClusterContext<'_>) {
+        let before = std::mem::take(&mut self.0);
+        for stream in assignments.all().map(|it| &*it.assignment) {
+            if stream.is_changing() && is_leaderless(stream, cx) {
+                let since = before.get(&stream.group.name).copied().unwrap_or(cx.time);
+                self.0.insert(stream.group.name.clone(), since);
+            }
+        }
+    }
+
+    fn is_stalled(&self, stream: &StreamAssignment, now: Time) -> bool {
+        self.0.get(&stream.group.name).is_some_and(|since| *since + MAX_LEADERLESS <= now)
+    }
+}
+
+/// Whether a stream has a RAFT group, and no leader that listens for catch-up requests.
+pub(crate) fn is_leaderless(stream: &StreamAssignment, cx: &ClusterContext<'_>) -> bool {
+    stream.group.is_replicated()
+        && !cx.out.has_interest(&cx.settings.system_account, stream.sync.as_bytes())
+}
 
 /// Starts the queued moves whose turn it is.
 pub(crate) fn start_due(reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
     // A task may be about to cancel them.
-    if !cx.meta.leads() || reconciler.has_tasks() || !has_queued(cx) {
+    if !cx.meta.leads() || reconciler.has_tasks() {
+        return;
+    }
+    if !has_queued(cx) {
+        reconciler.leaderless = LeaderlessChanges::default();
         return;
     }
 
     let assignments = cx.meta.planned().clone();
-    let mut round = Round {
-        busy: assignments.all().flat_map(|it| changing_peers(&it.assignment)).collect(),
-        may_balance: obstacle(cx).is_none(),
-        loads: None,
-    };
-    let changes = assignments.all().filter_map(|stream| round.advance(stream, cx));
+    reconciler.leaderless.update(&assignments, cx);
+    let mut round =
+        Round { busy: BTreeSet::new(), may_balance: obstacle(cx).is_none(), loads: None };
+    let mut stalled_accounts = BTreeSet::new();
+    for stream in assignments.all().map(|it| &*it.assignment) {
+        if reconciler.leaderless.is_stalled(stream, cx.time) {
+            stalled_accounts.insert(stream.account().to_owned());
+        } else {
+            round.busy.extend(changing_peers(stream));
+        }
+    }
+
+    // Such an account may be gone, and an unreplicated stream shows that only once it moves.
+    let mut queued: Vec<&Stream> =
+        assignments.all().filter(|it| !it.assignment.group.queued_moves.is_empty()).collect();
+    queued.sort_by_key(|it| stalled_accounts.contains(it.assignment.account()));
+    let changes = queued.into_iter().filter_map(|stream| round.advance(stream, cx));
     let changes: Vec<StreamAssignment> = changes.take(MAX_PER_ROUND).collect();
 
     // A proposal would have to copy the assignments that this shares.
@@ -167,7 +212,7 @@ impl Round {
         let verdict = match next.to {
             _ if old.is_changing() || old.stream.unsupported().is_some() => MoveDecision::Wait,
             _ if !old.group.has(next.from) => MoveDecision::Drop,
-            _ if self.busy.contains(&next.from) => MoveDecision::Wait,
+            _ if self.busy.contains(&next.from) || is_leaderless(old, cx) => MoveDecision::Wait,
             Some(to) => self.balance(stream, next, to, cx),
             None => self.evacuate(old, next.from, cx),
         };
@@ -309,6 +354,33 @@ mod tests {
 
         cluster.start(2);
         assert_eq!(finish(&mut cluster)[2], 0);
+    }
+
+    /// The move of a removed account's stream never ended, and all others waited for it.
+    #[test]
+    fn a_stream_without_a_leader_is_named_and_holds_up_no_other() {
+        for has_begun in [false, true] {
+            let mut cluster = grown(3, 1);
+            let votes = format!("$NRG.V.{}", cluster.assigned("T0").name);
+            cluster.mute(&["ASSIGNMENT.RECONCILE", &votes]);
+            if has_begun {
+                dismiss(&mut cluster, "SERVER.EVACUATE", 0);
+                cluster.wait_until("a move", |it| it.assignment("T0").is_changing());
+            }
+            cluster.publish(0, "$JS.API.STREAM.LEADER.STEPDOWN.T0", "nobody", "", "");
+            cluster.seconds(2);
+            cluster.mute(&[&votes]);
+            if !has_begun {
+                dismiss(&mut cluster, "SERVER.EVACUATE", 0);
+            }
+
+            cluster.seconds(40);
+            let report = progress(&mut cluster);
+            assert_has!(report, { "remaining": 1, "waiting_for": "stream 'A > T0' has no leader" });
+            assert_eq!(cluster.assignment("T0").is_changing(), has_begun);
+            cluster.mute(&[]);
+            assert_eq!(finish(&mut cluster), [0, 3, 3, 3]);
+        }
     }
 
     #[test]

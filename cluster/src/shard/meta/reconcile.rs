@@ -4,6 +4,7 @@
 //! Invariant: a stream has at most one queued task that remaps its consumers.
 
 use super::leader_queue::LeaderQueue;
+use super::move_queue::LeaderlessChanges;
 use super::state::Meta;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::{Asset, Reconcile, reconcile};
@@ -30,6 +31,7 @@ pub(crate) struct Reconciler {
     queue: LeaderQueue,
     /// Streams whose consumers a queued task goes on remapping, with the name of the next consumer.
     remapping: BTreeMap<Asset, String>,
+    pub(super) leaderless: LeaderlessChanges,
 }
 
 impl Reconciler {
