@@ -2,14 +2,14 @@
 //! messages come in ascending order and within the limits.
 #![no_main]
 
-use jetstream::backup::{BackupError, BackupItem, BackupReader, MAGIC, MessageLimits};
+use jetstream::backup::{BackupError, BackupItem, BackupReader, MAGIC};
 use jetstream::store::file::compression::StreamEncoder;
 use libfuzzer_sys::fuzz_target;
 
-const LIMITS: MessageLimits = MessageLimits { max_payload: 4096, max_message: Some(1024) };
+const MAX_MESSAGE_BYTES: u64 = 1024;
 
 fn read(archive: &[u8], piece: usize) -> (Vec<BackupItem>, Result<(), BackupError>) {
-    let (mut reader, mut items) = (BackupReader::new(LIMITS), Vec::new());
+    let (mut reader, mut items) = (BackupReader::new(MAX_MESSAGE_BYTES), Vec::new());
     for part in archive.chunks(piece.max(1)) {
         reader.feed(part);
         loop {

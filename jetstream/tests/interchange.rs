@@ -10,8 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use jetstream::backup::{
-    BackupError, BackupItem, BackupReader, ConsumerBackup, MessageLimits, Removals, TarItem,
-    TarReader,
+    BackupError, BackupItem, BackupReader, ConsumerBackup, Removals, TarItem, TarReader,
 };
 use jetstream::config::{StorageType, StoreCompression, StreamConfig, StreamMeta};
 use jetstream::disk::RealDisk;
@@ -365,7 +364,7 @@ fn cut_and_damaged_archives_are_refused_or_bring_proper_messages_only() {
 #[test]
 fn a_backup_of_the_go_server_is_read() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/backups/backup.s2");
-    let mut reader = BackupReader::new(MessageLimits { max_payload: 1 << 20, max_message: None });
+    let mut reader = BackupReader::new(1 << 20);
     reader.feed(&fs::read(file).unwrap());
     let (mut sequences, mut consumers) = (Vec::new(), Vec::new());
     while let Some(item) = reader.next_item().unwrap() {

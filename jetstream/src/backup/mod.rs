@@ -21,7 +21,7 @@ mod tests;
 pub use entry::{BackupError, EntryHeader, MAGIC};
 pub use manifest::{BackupState, ConsumerBackup, read_consumer_state};
 pub(crate) use reader::EntryReader;
-pub use reader::{BackupItem, BackupMessage, BackupReader, MessageLimits};
+pub use reader::{BackupItem, BackupMessage, BackupReader};
 pub use tar::{Removals, TarItem, TarReader};
 pub use writer::BackupWriter;
 

@@ -38,15 +38,6 @@ pub enum BackupItem {
     End,
 }
 
-/// The largest messages that are taken, header and payload together.
-#[derive(Clone, Copy, Debug)]
-pub struct MessageLimits {
-    /// The payload limit of the server.
-    pub max_payload: u64,
-    /// The message limit of the stream, if it has one.
-    pub max_message: Option<u64>,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Expected {
     Magic,
@@ -65,9 +56,12 @@ pub struct BackupReader {
 }
 
 impl BackupReader {
-    /// A reader that refuses larger messages.
-    pub fn new(limits: MessageLimits) -> BackupReader {
-        BackupReader { decoder: StreamDecoder::default(), entries: EntryReader::new(limits) }
+    /// A reader that refuses larger messages, counting header and payload together.
+    pub fn new(max_message_bytes: u64) -> BackupReader {
+        BackupReader {
+            decoder: StreamDecoder::default(),
+            entries: EntryReader::new(max_message_bytes),
+        }
     }
 
     /// Checks that the backup is complete at the end of the input.
@@ -110,7 +104,7 @@ impl BackupReader {
 pub(crate) struct EntryReader {
     /// What was decompressed and not used yet.
     input: BytesMut,
-    limits: MessageLimits,
+    max_message_bytes: u64,
     expected: Expected,
     /// The sequence that the next message must be above.
     after: u64,
@@ -119,9 +113,9 @@ pub(crate) struct EntryReader {
 }
 
 impl EntryReader {
-    pub(crate) fn new(limits: MessageLimits) -> EntryReader {
+    pub(crate) fn new(max_message_bytes: u64) -> EntryReader {
         let input = BytesMut::new();
-        EntryReader { input, limits, expected: Expected::Magic, after: 0, entry: None }
+        EntryReader { input, max_message_bytes, expected: Expected::Magic, after: 0, entry: None }
     }
 
     /// Checks that the backup is complete at the end of the input.
@@ -218,13 +212,8 @@ impl EntryReader {
         }
 
         let sequence = entry.sequence;
-        let len = entry.content_len();
-        if len > self.limits.max_payload {
+        if entry.content_len() > self.max_message_bytes {
             let text = format!("message sequence {sequence} exceeds maximum payload size");
-            return Err(BackupError(text));
-        }
-        if self.limits.max_message.is_some_and(|max| len > max) {
-            let text = format!("message sequence {sequence} exceeds maximum message size");
             return Err(BackupError(text));
         }
         if sequence <= self.after {

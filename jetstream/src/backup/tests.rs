@@ -7,7 +7,7 @@ use crate::util::time::Timestamp;
 use std::collections::VecDeque;
 use std::io::Read;
 
-const LIMITS: MessageLimits = MessageLimits { max_payload: 1 << 20, max_message: None };
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
 struct Messages(VecDeque<StoredMessage>);
 
@@ -53,7 +53,7 @@ fn written(messages: &[BackupMessage], consumers: Vec<ConsumerBackup>, last: u64
 
 /// Everything in a backup that arrives in pieces of this size, and how it ends.
 fn read(backup: &[u8], piece: usize) -> (Vec<BackupItem>, Result<(), BackupError>) {
-    let (mut reader, mut items) = (BackupReader::new(LIMITS), Vec::new());
+    let (mut reader, mut items) = (BackupReader::new(MAX_MESSAGE_BYTES), Vec::new());
     for piece in backup.chunks(piece) {
         reader.feed(piece);
         loop {

@@ -310,3 +310,29 @@ fn a_new_replica_has_durable_metadata() {
         }
     }
 }
+
+/// A message above a lowered `max_msg_size` stayed in the stream, and made its restore fail.
+#[test]
+fn a_backup_is_restored_whichever_limit_of_its_stream_was_lowered() {
+    for (mut cluster, replicas) in [(TestCluster::standalone(), 1), (TestCluster::new(3), 3)] {
+        for (limit, value) in
+            [("max_msg_size", 10), ("max_bytes", 300), ("max_msgs", 2), ("max_msgs_per_subject", 2)]
+        {
+            cluster.add_stream(json!({ "num_replicas": replicas }));
+            cluster.send_all(&[("s.a", "", "x".repeat(100).as_str()); 3]);
+            let mut config = cluster.info("S")["config"].take();
+            config[limit] = json!(value);
+            cluster.call_ok("STREAM.UPDATE.S", config);
+            let messages = cluster.info("S")["state"]["messages"].take();
+
+            let (backup, chunks) = back_up(&mut cluster);
+            cluster.call_ok("STREAM.DELETE.S", Value::Null);
+            let restored = restore(&mut cluster, &backup["config"], &chunks);
+            assert_eq!(restored["state"]["messages"], messages, "{limit}: {restored}");
+            if replicas > 1 {
+                assert_eq!(messages, cluster.content("S").len(), "{limit}");
+            }
+            cluster.call_ok("STREAM.DELETE.S", Value::Null);
+        }
+    }
+}

@@ -5,9 +5,7 @@
 
 use super::builder::{Complete, Plan, StreamBuilder, failed};
 use crate::api::error::ApiError;
-use crate::backup::{
-    BackupError, BackupItem, EntryReader, MAGIC, MessageLimits, TarItem, TarReader,
-};
+use crate::backup::{BackupError, BackupItem, EntryReader, MAGIC, TarItem, TarReader};
 use crate::config::StorageType;
 use crate::shard::accounts::usage::{self, Claim};
 use crate::store::file::compression::StreamDecoder;
@@ -91,10 +89,8 @@ impl Reader {
         if !start.starts_with(MAGIC) {
             return Reader::Tar(Box::default());
         }
-        Reader::Entries(EntryReader::new(MessageLimits {
-            max_payload: plan.max_message_bytes(),
-            max_message: u64::try_from(plan.config.max_msg_size).ok(),
-        }))
+        // Not `max_msg_size`: a stream keeps the larger messages that it had before an update.
+        Reader::Entries(EntryReader::new(plan.max_message_bytes()))
     }
 
     fn is_complete(&self) -> bool {

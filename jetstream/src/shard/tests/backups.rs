@@ -274,7 +274,7 @@ fn a_refused_backup_leaves_nothing() {
     let long = "x".repeat(2 << 20);
     let ttl = "NATS/1.0\r\nNats-TTL: never ever\r\n\r\n";
     type Entry<'a> = (&'a str, u64, &'a str, &'a str);
-    let cases: [(&[Entry], &str); 20] = [
+    let cases: [(&[Entry], &str); 19] = [
         (&[], "expected state.json first"),
         (&[("other", 0, "", "{}")], "expected state.json first"),
         (&[("state.json", 0, "", "{")], "error in state.json: "),
@@ -326,10 +326,6 @@ fn a_refused_backup_leaves_nothing() {
             "message sequence 1 exceeds maximum payload size",
         ),
         (
-            &[("state.json", 0, "", &one), ("S", 1, "", &long[..2000])],
-            "message sequence 1 exceeds maximum message size",
-        ),
-        (
             &[("state.json", 0, "", &one), ("S", 1, "", ""), ("S", 1, "", "")],
             "message sequence 1 out of order",
         ),
@@ -340,7 +336,7 @@ fn a_refused_backup_leaves_nothing() {
         (&[("state.json", 0, "", &one), ("S", 1, ttl, "")], "failed to parse message TTL: "),
         (&[("state.json", 0, "", &one), ("S", u64::MAX, "", "")], "failed to process gap: "),
     ];
-    let config = r#"{"config":{"name":"S","max_msg_size":1000,"allow_msg_ttl":true}}"#;
+    let config = r#"{"config":{"name":"S","allow_msg_ttl":true}}"#;
     let mut refused = |archive: &[u8], expected: &str| {
         let response = bench.restore("S", config, archive);
         let error = response["error"]["description"].as_str().unwrap_or_default().to_owned();

@@ -729,6 +729,15 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "A restore keeps messages above a lowered `max_msg_size`",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_refusal = |error: &Value| error.to_string().contains("maximum message size");
+            cx.is("backup") && at.left.is_none() && at.right.as_ref().is_some_and(is_refusal)
+        },
+    },
+    Deliberate {
         sentence: "Backups of the same stream differ in size",
         effect: Effect::Shows,
         modes: ALL,

@@ -1,7 +1,7 @@
 //! Reads every replica of a stream: each leads in turn, and sends a backup.
 
 use super::{ATTEMPT, Client, Cluster, Shared, eventually, features};
-use jetstream::backup::{BackupItem, BackupMessage, BackupReader, MessageLimits};
+use jetstream::backup::{BackupItem, BackupMessage, BackupReader};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,7 +29,7 @@ pub fn back_up(client: &mut Client, stream: &str, has_consumers: bool) -> Result
     if !response["error"].is_null() {
         return Err(response.to_string());
     }
-    let mut reader = BackupReader::new(MessageLimits { max_payload: 1 << 20, max_message: None });
+    let mut reader = BackupReader::new(1 << 20);
     let mut backup = Backup::default();
     loop {
         let chunk = client.try_next_message(2 * ATTEMPT).ok_or("no chunk")?;

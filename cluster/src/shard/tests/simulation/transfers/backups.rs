@@ -7,7 +7,7 @@ use super::Workload;
 use super::clients::{Producer, Requests, Worker};
 use crate::shard::tests::script::text;
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::backup::{BackupItem, BackupReader, MessageLimits};
+use jetstream::backup::{BackupItem, BackupReader};
 use jetstream::util::random::Random;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ pub(super) struct Backups {
 impl Backups {
     /// Checks an archive, which is so small that it is a single chunk.
     fn check(&self, archive: &[u8], mut missing: BTreeSet<String>) {
-        let mut reader = BackupReader::new(MessageLimits { max_payload: 1_024, max_message: None });
+        let mut reader = BackupReader::new(1_024);
         reader.feed(archive);
         let mut consumers = BTreeSet::new();
         while let Some(item) = reader.next_item().expect("a valid backup") {
