@@ -336,3 +336,21 @@ fn a_backup_is_restored_whichever_limit_of_its_stream_was_lowered() {
         }
     }
 }
+
+/// The steps of docs/failover.md. The new origin has the first three messages of the old one.
+#[test]
+fn a_source_that_is_added_again_takes_a_recreated_origin_from_its_start_sequence() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
+    cluster.fill(0..5);
+    cluster.seconds(3);
+    cluster.edit("T", json!({ "sources": null }));
+
+    cluster.call_ok("STREAM.DELETE.S", Value::Null);
+    cluster.add_stream(json!({}));
+    cluster.fill(0..3);
+    cluster.fill(5..9);
+    cluster.edit("T", json!({ "sources": [{ "name": "S", "opt_start_seq": 4 }] }));
+    cluster.seconds(15);
+    assert_eq!(cluster.content("T"), numbers(0..9));
+}
