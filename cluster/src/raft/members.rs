@@ -61,6 +61,12 @@ impl Members {
         self.changes.last().is_some_and(|(at, _)| *at > index)
     }
 
+    /// The member that the log's last change adds, if that comes after this entry.
+    pub(super) fn added_after(&self, index: Index) -> Option<PeerId> {
+        let (at, change) = self.changes.last()?;
+        peer_of(change).filter(|_| *at > index && change.kind == EntryKind::AddPeer)
+    }
+
     /// Whether an entry after `from`, up to and including `to`, changes the membership.
     pub(super) fn changed_between(&self, from: Index, to: Index) -> bool {
         self.changes.iter().any(|(at, _)| *at > from && *at <= to)
@@ -108,7 +114,7 @@ impl Members {
     }
 
     /// Removes `peers` without a log entry, and drops every change after `committed` that concerns
-    /// them or `own`.
+    /// them or `own`. If nobody is left, `own` is the only member.
     pub(super) fn evict(&mut self, peers: &[PeerId], own: PeerId, committed: Index) {
         self.changes.retain(|(at, change)| {
             let about = peer_of(change);
@@ -116,6 +122,9 @@ impl Members {
         });
         let mut state = self.at(Index(u64::MAX));
         state.peers.retain(|peer| !peers.contains(peer));
+        if state.peers.is_empty() {
+            state.peers.push(own);
+        }
         state.cluster_size = state.peers.len() as u32;
         self.replace(state);
     }

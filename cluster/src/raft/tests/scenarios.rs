@@ -269,6 +269,29 @@ fn members_are_removed_one_at_a_time() {
 }
 
 #[test]
+fn an_uncommitted_addition_can_be_taken_back_and_allows_no_other_change() {
+    let mut group = Group::new(3);
+    let leader = group.leader().unwrap();
+    let dead = group.followers()[0];
+    group.stop(dead);
+    group.with(leader, |raft, now, effects| raft.add_peer(id(3), now, effects).unwrap());
+    group.propose(leader, "a");
+    group.run(SECOND);
+    assert_eq!(group.applied(leader), "");
+
+    let refused = Err(RaftError::MembershipChange);
+    group.with(leader, |raft, now, effects| {
+        assert_eq!(raft.remove_peer(id(dead), now, effects), refused);
+        assert_eq!(raft.remove_peer(id(3), now, effects), Ok(()));
+        assert_eq!(raft.remove_peer(id(dead), now, effects), refused);
+        assert_eq!(raft.add_peer(id(4), now, effects), refused);
+    });
+    group.run(SECOND);
+    assert_eq!(group.applied(leader), "a");
+    assert_eq!(group.raft(leader).committed_members(), peers(3));
+}
+
+#[test]
 fn a_forwarded_removal_of_nobody_changes_nothing() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
@@ -756,6 +779,18 @@ fn a_group_that_lost_its_majority_evicts_the_removed() {
     group.propose(rest, "a");
     group.run(SECOND);
     assert_eq!(group.applied(rest), "a");
+}
+
+#[test]
+fn a_member_whose_addition_is_not_committed_is_evicted_too() {
+    let mut group = Group::new(1);
+    group.with(0, |raft, now, effects| raft.add_peer(id(1), now, effects).unwrap());
+    group.propose(0, "a");
+    group.run(60 * SECOND);
+    let evicted = group.with(0, |raft, now, effects| raft.evict(&[id(1)], now, effects));
+    assert_eq!(evicted, Ok(vec![id(1)]));
+    group.wait_for_leader();
+    assert_eq!(group.applied(0), "a");
 }
 
 #[test]

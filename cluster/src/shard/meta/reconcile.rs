@@ -5,6 +5,7 @@
 
 use super::evacuation_room::EvacuationRoom;
 use super::leader_queue::LeaderQueue;
+use super::move_queue::LeaderlessChanges;
 use super::state::Meta;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::{Asset, Reconcile, reconcile};
@@ -32,6 +33,7 @@ pub(crate) struct Reconciler {
     /// Streams whose consumers a queued task goes on remapping, with the name of the next consumer.
     remapping: BTreeMap<Asset, String>,
     room: EvacuationRoom,
+    pub(super) leaderless: LeaderlessChanges,
 }
 
 impl Reconciler {
@@ -109,7 +111,7 @@ impl Reconciler {
     ) {
         self.add_task(move |reconciler, cx| {
             if let Ok(current) = cx.meta.planned_stream(stream.account(), stream.name())
-                && current.created == stream.created
+                && (current.created == stream.created || current.has_started_over_since(&stream))
             {
                 task(reconciler, &current, cx);
             }
@@ -122,6 +124,12 @@ impl Reconciler {
         mut new: StreamAssignment,
         cx: &mut ClusterContext<'_>,
     ) {
+        // A removed peer may return with other messages under the same sequences.
+        let old = cx.meta.planned_stream(new.account(), new.name());
+        if old.is_ok_and(|old| !old.group.shares_peer_with(&new.group)) {
+            new.start_over(cx.now);
+        }
+
         remap_before_return(&new, cx);
         if cx.nodes.has_old_peer(&new.group) {
             let replicas = new.replicas();

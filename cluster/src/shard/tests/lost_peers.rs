@@ -1,0 +1,227 @@
+//! Streams whose new peer dies during a change, or that lose all their peers.
+
+use super::membership::dismiss;
+use super::moves::with_messages;
+use super::operator::assert_has;
+use super::reconfiguration::{cancel_move, peer_ids, placed_in};
+use super::scaling::replicas;
+use super::script::numbers;
+use super::test_cluster::TestCluster;
+use jetstream::problem::Kind;
+use serde_json::json;
+
+/// Three servers, and the one that has the only replica of `S` and its consumer.
+fn unreplicated() -> (TestCluster, usize) {
+    let mut cluster = with_messages(TestCluster::new(3), replicas(1));
+    let host = cluster.leading("S");
+    (cluster, host)
+}
+
+/// The new peer counted towards the quorum, so its death stopped a stream that had all its replicas.
+#[test]
+fn a_single_replica_goes_on_when_its_new_peer_dies_during_the_copy() {
+    for (change, is_committed, end) in [
+        ("move", false, "cancel"),
+        ("move", true, "cancel"),
+        ("move", true, "return"),
+        ("move", true, "STREAM.PEER.REMOVE"),
+        ("evacuate", false, "STREAM.PEER.REMOVE"),
+        ("evacuate", true, "SERVER.REMOVE"),
+        ("scale", false, "return"),
+    ] {
+        println!("{change}, committed: {is_committed}, {end}");
+        let (mut cluster, source) = unreplicated();
+        cluster.make_meta_leader(source);
+        cluster.mute(&["$JSC.R."]);
+        match change {
+            "move" => cluster.begin_edit(placed_in(&format!("s{}", (source + 1) % 3))),
+            "scale" => cluster.begin_edit(replicas(3)),
+            _ => {
+                let body = json!({ "peer": format!("s{source}") }).to_string();
+                cluster.publish(source, "$JS.API.STREAM.PEER.EVACUATE.S", "nobody", "", &body);
+            }
+        }
+
+        let pending = |cluster: &TestCluster| {
+            let peer = cluster.raft_of(source, "S")?.pending_member()?;
+            peer_ids(0..3).iter().position(|it| *it == peer)
+        };
+        cluster.run_until(|cluster| pending(cluster).is_some());
+        let newcomer = pending(&cluster).expect("a new member");
+        if is_committed {
+            cluster.seconds(2);
+        }
+        cluster.kill(newcomer, false);
+        cluster.mute(&[]);
+        cluster.seconds(25);
+        cluster.fill(10..11);
+        assert_eq!(cluster.consume("c", 3), numbers(4..7));
+
+        match end {
+            "cancel" => assert_has!(cancel_move(&mut cluster), { "error": null }),
+            "return" => cluster.start(newcomer),
+            call => assert_has!(dismiss(&mut cluster, call, newcomer), { "success": true }),
+        }
+        cluster.converge();
+        assert_eq!(cluster.peers("S").contains(&newcomer), end == "return");
+        assert_eq!(cluster.content("S"), numbers(0..11));
+        assert_eq!(cluster.consume("c", 10), numbers(7..11));
+    }
+}
+
+#[test]
+fn three_replicas_go_on_when_the_cluster_that_they_move_to_dies() {
+    let mut cluster = with_messages(TestCluster::super_cluster(&[4, 3]), placed_in("C0"));
+    cluster.make_meta_leader(0);
+    let origin = cluster.peers("S");
+    cluster.discard_log(Some("S"));
+    cluster.drop_messages("$JSC.SYNC", None);
+    cluster.update("S", placed_in("C1"));
+    cluster.seconds(10);
+
+    (4..7).for_each(|server| cluster.kill(server, false));
+    cluster.drop_nothing();
+    cluster.seconds(25);
+    cluster.fill(10..11);
+    assert_has!(cancel_move(&mut cluster), { "error": null });
+    cluster.converge();
+    assert_eq!((cluster.peers("S"), cluster.content("S")), (origin, numbers(0..11)));
+    assert_eq!(cluster.consume("c", 10), numbers(4..11));
+}
+
+/// Kills the destination of a move after so many changes of peers, members and leaders, and then
+/// removes it. Returns false if the stream had left its source by then.
+fn lose_destination_after(steps: usize, restarts_source: bool) -> bool {
+    println!("{steps} steps, restart: {restarts_source}");
+    let (mut cluster, source) = unreplicated();
+    let (destination, third) = ((source + 1) % 3, (source + 2) % 3);
+    cluster.make_meta_leader(third);
+    let stage = |cluster: &TestCluster| {
+        let groups = ["S", "S.c"].map(|asset| {
+            let raft = cluster.raft_of(source, asset)?;
+            Some((raft.leader(), raft.members().clone(), raft.committed_members()))
+        });
+        (cluster.assignment("S").group, groups)
+    };
+    cluster.begin_edit(placed_in(&format!("s{destination}")));
+    for _ in 0..steps {
+        let before = stage(&cluster);
+        cluster.run_until(|cluster| stage(cluster) != before);
+    }
+
+    cluster.kill(destination, false);
+    if restarts_source {
+        cluster.kill(source, false);
+        cluster.start(source);
+    }
+    cluster.seconds(25);
+    if !cluster.peers("S").contains(&source) {
+        return false;
+    }
+
+    // The stream may have no leader that could reply.
+    cluster.publish(third, "$JS.API.STREAM.CANCEL_MOVE.S", "nobody", "", "");
+    cluster.seconds(3);
+    assert_has!(dismiss(&mut cluster, "SERVER.REMOVE", destination), { "success": true });
+    cluster.converge();
+    cluster.fill(10..11);
+    assert_eq!((cluster.peers("S"), cluster.content("S")), (vec![source], numbers(0..11)));
+    // A consumer that had arrived has lost its state with the destination.
+    assert!(cluster.consume("c", 11).ends_with(&numbers(4..11)));
+    true
+}
+
+/// Only a committed member evicted, and only committed members, so the stream stayed down for good.
+#[test]
+#[ignore = "long"]
+fn the_destination_of_a_move_can_be_removed_at_any_step() {
+    for restarts_source in [false, true] {
+        let end = (1..100).find(|steps| !lose_destination_after(*steps, restarts_source));
+        assert!(end > Some(8), "{end:?}");
+    }
+}
+
+/// The stream started empty under its old creation time. So the removed peer took its files for a
+/// replica, and fetched only what lay beyond them.
+#[test]
+fn a_removed_last_peer_that_is_assigned_again_brings_back_no_message() {
+    for (count, by_snapshot, is_killed) in
+        [(3, false, true), (15, false, true), (15, true, true), (15, true, false)]
+    {
+        println!("{count} messages, snapshot: {by_snapshot}, killed: {is_killed}");
+        let (mut cluster, removed) = unreplicated();
+        cluster.make_meta_leader((removed + 1) % 3);
+        cluster.cut_off(removed, true);
+        if is_killed {
+            cluster.kill(removed, false);
+        }
+        cluster.seconds(8);
+        assert_eq!(cluster.remove_peer(removed), 0);
+        cluster.fill(100..100 + count);
+        cluster.update("S", replicas(3));
+        cluster.seconds(5);
+        if by_snapshot {
+            cluster.outdate_log("");
+        }
+
+        cluster.allowing_syncs(|cluster| {
+            cluster.cut_off(removed, false);
+            if is_killed {
+                cluster.start(removed);
+            }
+            cluster.seconds(15);
+            cluster.converge();
+        });
+        assert_eq!(cluster.content("S"), numbers(100..100 + count));
+        cluster.hand_over("S.c", removed);
+        assert_eq!(cluster.consume("c", 20), numbers(100..100 + count));
+        let files = cluster.disk(removed).file_paths();
+        assert!(files.iter().any(|it| it.starts_with("/js/$SYS/.orphans")), "{files:?}");
+    }
+}
+
+/// The source waited for the sequence after its position, and so skipped the first new messages.
+#[test]
+fn a_source_gets_all_messages_of_an_origin_that_has_started_over() {
+    let (mut cluster, host) = unreplicated();
+    cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
+    cluster.seconds(3);
+    assert_eq!(cluster.content("T"), numbers(0..10));
+    assert_eq!(cluster.remove_peer(host), 0);
+    cluster.seconds(1);
+    cluster.fill(10..13);
+    cluster.seconds(45);
+    assert_eq!(cluster.content("T"), numbers(0..13));
+}
+
+#[test]
+fn a_stream_that_has_started_over_is_not_removed_as_a_failed_creation() {
+    let (mut cluster, host) = unreplicated();
+    assert_eq!(cluster.remove_peer(host), 0);
+    let report = br#"{"account":"A","stream":"S"}"#;
+    cluster.publish_as_system(0, "$SYS.JSC.STREAM.ASSIGNMENT.RESULT", "", report);
+    cluster.seconds(1);
+    assert!(cluster.assignments().consumer("A", "S", "c").is_some());
+}
+
+#[test]
+fn a_stream_is_reported_as_emptied_only_if_all_its_disks_are_lost() {
+    for (count, lost, messages) in
+        [(1, 1, 3), (2, 2, 3), (3, 3, 3), (2, 1, 3), (3, 2, 0), (3, 0, 0)]
+    {
+        let mut cluster = TestCluster::new(4);
+        cluster.add_stream(replicas(count));
+        cluster.fill(0..messages);
+        let peers = cluster.peers("S");
+        peers.iter().for_each(|server| cluster.kill(*server, false));
+        peers.iter().take(lost).for_each(|server| cluster.wipe(*server));
+        peers.iter().for_each(|server| cluster.start(*server));
+        cluster.seconds(30);
+        cluster.converge();
+
+        let is_reported =
+            (0..4).any(|server| cluster.findings(server).contains(&Kind::StreamEmptied));
+        assert_eq!(is_reported, lost == count, "{lost} of {count}\n{}", cluster.log());
+        assert_eq!(cluster.content("S").len(), if is_reported { 0 } else { messages });
+    }
+}
