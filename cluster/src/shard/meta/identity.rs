@@ -68,8 +68,8 @@ impl Names {
         next
     }
 
-    /// Refuses a start under another name that would lose data. Replicas alone do not count: their
-    /// peers have them too.
+    /// Refuses a start under another name that would lose data. Replicas count too: a rolling
+    /// restart renames their peers next.
     pub(super) fn check_server_name(&self, cx: &ClusterContext<'_>) -> Result<(), String> {
         let (old, new) = (&self.own, &cx.settings.server_name);
         // Without meta state, the streams are offered to the cluster under the new name.
@@ -82,10 +82,10 @@ impl Names {
 
         let loss = if self.others.contains(new) {
             format!("the member {new:?} would run without its own streams and votes")
-        } else if let Some(stream) = find_stream(|replicas| replicas <= 1, cx)? {
-            format!(
-                "unreplicated streams such as {stream} would be set aside, and deleted within a day"
-            )
+        } else if let Some(stream) = find_stream(|_| true, cx)? {
+            format!("streams such as {stream} would be set aside, and deleted within a day")
+        } else if has_stream_log(cx)? {
+            "streams in memory would lose a replica".to_owned()
         } else {
             return Ok(());
         };
@@ -131,6 +131,12 @@ fn find_stream(
         Err(error) => matches!(error, Unusable::Unreadable(_)),
     });
     Ok(found.map(|StreamKey { account, name }| format!("'{account} > {name}'")))
+}
+
+/// Whether the directory has the log of a stream, which is all that a replica in memory leaves.
+fn has_stream_log(cx: &ClusterContext<'_>) -> Result<bool, String> {
+    let logs = cx.engine.files().list(&cx.logs_dir()).map_err(unchecked)?;
+    Ok(logs.iter().any(|log| log.name.starts_with("S-R")))
 }
 
 fn unchecked(error: Unusable) -> String {
@@ -180,7 +186,7 @@ mod tests {
     fn a_start_with_another_identity_is_refused_only_if_it_would_lose_data() {
         // Whether it starts with one replica, and with three.
         let cases = [
-            ("new name", NEW_NAME, [false, true]),
+            ("new name", NEW_NAME, [false, false]),
             ("name of a peer", NAME_OF_A_PEER, [false, false]),
             ("system account", NEW_SYSTEM_ACCOUNT, [true, false]),
             ("no cluster", NO_CLUSTER, [true, true]),
@@ -237,5 +243,26 @@ mod tests {
         }
         assert!(cluster.log().contains("move '/js/OLD/_js_' to '/js/$SYS/_js_'"));
         assert_eq!(cluster.content("S"), numbers(0..10));
+    }
+
+    /// Each server gave up its replicas and was healthy, so the rollout went on to the last.
+    #[test]
+    fn no_server_takes_a_new_name_until_its_replicas_are_gone() {
+        for storage in ["file", "memory"] {
+            let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
+            cluster.fill(0..10);
+            for server in 0..3 {
+                cluster.stop(server);
+                assert!(!starts_with(&mut cluster, server, NEW_NAME), "{storage}");
+                cluster.start(server);
+                cluster.converge();
+            }
+            assert_eq!(cluster.content("S"), numbers(0..10));
+
+            cluster.api(0, "STREAM.DELETE.S", "");
+            cluster.seconds(2);
+            cluster.stop(0);
+            assert!(starts_with(&mut cluster, 0, NEW_NAME), "{}", cluster.log());
+        }
     }
 }
