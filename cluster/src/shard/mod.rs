@@ -60,6 +60,7 @@ use jetstream::util::clock::ClockStep;
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
 use meta::foreign_cluster::{ForeignPeers, Verdict};
+use meta::identity::FormerSystemAccounts;
 use meta::legacy_leaders::LegacyLeaders;
 use meta::membership::Servers;
 use meta::reconcile::Reconciler;
@@ -123,6 +124,7 @@ pub(crate) struct ClusterState {
     meta_snapshots: MetaSnapshots,
     servers: Servers,
     foreign_peers: ForeignPeers,
+    former_system_accounts: FormerSystemAccounts,
     orphan_sweeper: OrphanSweeper,
     usage: Usage,
     disk_reserve: Option<DiskReserve>,
@@ -495,6 +497,7 @@ impl ClusterState {
             meta_snapshots: MetaSnapshots::default(),
             servers: Servers::default(),
             foreign_peers: ForeignPeers::default(),
+            former_system_accounts: FormerSystemAccounts::default(),
             orphan_sweeper: OrphanSweeper::default(),
             usage: Usage::default(),
             disk_reserve: None,

@@ -10,11 +10,15 @@ use super::directories::Directories;
 use crate::raft::storage::LOGS_DIR;
 use crate::shard::ClusterContext;
 use crate::shard::assets::orphans::all_stored_streams;
+use jetstream::disk::Durability;
 use jetstream::shard::{Level, StreamKey, Unusable};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 const NAMES_FILE: &str = "members.json";
+/// Beside the logs of a former system account: the name of the one that has taken its place. The
+/// logs stay where they are, because a link may make them those of the new account too.
+const SUPERSEDED_FILE: &str = "superseded";
 
 /// The servers of the last run that had a meta leader.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -98,21 +102,90 @@ impl Names {
     }
 }
 
-/// Refuses a start with another system account that would leave replicas without their logs.
-/// Unreplicated streams need none: the new meta group takes them over.
-pub(super) fn check_system_account(cx: &ClusterContext<'_>) -> Result<(), String> {
+/// The other accounts that have a meta log which is not marked as superseded.
+#[derive(Default)]
+pub(crate) struct FormerSystemAccounts(Vec<String>);
+
+impl FormerSystemAccounts {
+    /// Searches the store. An account that cannot be read is left to a later start.
+    pub(super) fn find(cx: &mut ClusterContext<'_>) -> FormerSystemAccounts {
+        let files = cx.engine.files();
+        let is_former = |account: &String| {
+            let logs = files.account_dir(account).join(LOGS_DIR);
+            *account != cx.settings.system_account
+                && files.exists(&logs.join(NAME)) == Ok(true)
+                && files.exists(&logs.join(SUPERSEDED_FILE)) == Ok(false)
+        };
+        match files.stored_accounts(&cx.engine.accounts().account_names()) {
+            Ok(all) => FormerSystemAccounts(all.into_iter().filter(is_former).collect()),
+            Err(error) => {
+                let text = format!("JetStream cannot look for former system accounts: {error}");
+                cx.out.log(Level::Warn, &text);
+                FormerSystemAccounts::default()
+            }
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Marks their logs as superseded. Call it once the meta group has a leader: until then the
+    /// change of the account can be taken back.
+    pub(super) fn supersede(&mut self, cx: &mut ClusterContext<'_>) {
+        for account in std::mem::take(&mut self.0) {
+            let path = cx.engine.files().account_dir(&account).join(LOGS_DIR).join(SUPERSEDED_FILE);
+            let disk = cx.engine.disk().clone();
+            let successor = cx.settings.system_account.clone();
+            cx.engine_context().spawn_write(move || {
+                // After a failure the next start finds two logs, and takes no stream for an orphan.
+                let _ = disk.write_atomic(&path, successor.as_bytes(), Durability::Synced);
+            });
+        }
+    }
+}
+
+/// Refuses a start on logs that lack what was created or changed under a later system account.
+fn check_not_superseded(cx: &ClusterContext<'_>) -> Result<(), String> {
+    let path = cx.logs_dir().join(SUPERSEDED_FILE);
+    let content = cx.engine.disk().read_if_exists(&path);
+    let content = content.map_err(|error| unchecked(Unusable::unreadable(&path, &error)))?;
+    let own = &cx.settings.system_account;
+    let Some(successor) = content.filter(|it| it.as_slice() != own.as_bytes()) else {
+        return Ok(());
+    };
+    let successor = String::from_utf8_lossy(&successor);
+    Err(format!(
+        "the store directory was used with the system account {successor:?} after {own:?}: newer \
+         streams would be lost. Correct system_account. To change it, stop all servers, and on each \
+         delete '{}' and move '{}' there. To use the old logs all the same, delete {}",
+        cx.logs_dir().display(),
+        cx.engine.files().account_dir(&successor).join(LOGS_DIR).display(),
+        path.display(),
+    ))
+}
+
+/// Refuses a start with another system account that has outdated logs, or would leave replicas
+/// without theirs. Unreplicated streams need none: the new meta group takes them over.
+pub(super) fn check_system_account(
+    former: &FormerSystemAccounts,
+    cx: &ClusterContext<'_>,
+) -> Result<(), String> {
+    check_not_superseded(cx)?;
+
     // In doubt the server starts. Its replicas then become conflicts, which are never deleted.
     let files = cx.engine.files();
     if files.exists(&cx.logs_dir()) == Ok(false)
-        && let Ok(Some(old)) = files.account_with_meta_log()
+        && let Ok(Some(any)) = files.account_with_meta_log()
         && let Some(stream) = find_stream(|replicas| replicas > 1, cx)?
     {
+        let old = former.0.first().unwrap_or(&any);
         return Err(format!(
             "the store directory was used with the system account {old:?}, not with {:?}: \
              replicated streams such as {stream} would be lost. Correct system_account. To change \
              it, stop all servers, and on each move '{}' to '{}'",
             cx.settings.system_account,
-            files.account_dir(&old).join(LOGS_DIR).display(),
+            files.account_dir(old).join(LOGS_DIR).display(),
             cx.logs_dir().display(),
         ));
     }
@@ -145,7 +218,7 @@ fn unchecked(error: Unusable) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::NAMES_FILE;
+    use super::{NAMES_FILE, SUPERSEDED_FILE};
     use crate::shard::tests::inspection::LOGS;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::TestCluster;
@@ -264,5 +337,50 @@ mod tests {
             cluster.stop(0);
             assert!(starts_with(&mut cluster, 0, NEW_NAME), "{}", cluster.log());
         }
+    }
+
+    /// Stopped servers that have created `S` under the system account `OLD`, and `NEW` since.
+    fn after_change_of_system_account() -> TestCluster {
+        let (mut cluster, _) = stopped(1);
+        for server in 0..3 {
+            cluster.replay_journal(server);
+            cluster.disk(server).rename("/js/$SYS".as_ref(), "/js/OLD".as_ref()).expect("moved");
+            cluster.start(server);
+        }
+        cluster.seconds(15);
+        cluster.add_stream(json!({ "name": "NEW", "num_replicas": 1 }));
+        cluster.send("NEW", "", "kept");
+        for server in 0..3 {
+            cluster.stop(server);
+            cluster.replay_journal(server);
+        }
+        cluster
+    }
+
+    /// The old meta log took the newer streams for orphans.
+    #[test]
+    fn the_logs_of_a_former_system_account_are_not_used_again() {
+        let mut cluster = after_change_of_system_account();
+        for server in 0..3 {
+            assert!(!starts_with(&mut cluster, server, |it| it.clustered = Some("OLD".into())));
+            cluster.start(server);
+        }
+        assert!(cluster.log().contains("delete '/js/OLD/_js_' and move '/js/$SYS/_js_' there"));
+        assert_eq!(cluster.content("S"), numbers(0..10));
+        assert_eq!(cluster.content("NEW"), ["kept"]);
+    }
+
+    /// Go servers and version 0.1 mark nothing.
+    #[test]
+    fn the_older_of_two_unmarked_meta_logs_takes_over_the_newer_streams() {
+        let mut cluster = after_change_of_system_account();
+        for server in 0..3 {
+            let disk = cluster.disk(server);
+            disk.rename("/js/$SYS".as_ref(), "/js/LATER".as_ref()).expect("moved");
+            disk.rename("/js/OLD".as_ref(), "/js/$SYS".as_ref()).expect("moved");
+            disk.remove_file(&Path::new(LOGS).join(SUPERSEDED_FILE)).expect("a mark");
+            cluster.start(server);
+        }
+        assert_eq!(cluster.content("NEW"), ["kept"]);
     }
 }

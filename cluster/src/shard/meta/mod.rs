@@ -12,7 +12,7 @@
 pub(crate) mod broken_routes;
 pub(crate) mod directories;
 pub(crate) mod foreign_cluster;
-mod identity;
+pub(crate) mod identity;
 pub(crate) mod leader_queue;
 pub(crate) mod legacy_leaders;
 pub(crate) mod lost_watchers;
@@ -220,6 +220,7 @@ impl ClusterState {
         };
         cx.distribute(&changes, origin);
         if origin == Origin::Recovery {
+            self.former_system_accounts.supersede(cx);
             self.orphan_sweeper.start_check(cx);
         }
     }
@@ -232,7 +233,8 @@ impl ClusterState {
     /// Refuses a store directory that was used under another [`identity`]. Must be called before
     /// anything is written beside the logs.
     pub(super) fn check_identity(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), String> {
-        identity::check_system_account(cx)?;
+        self.former_system_accounts = identity::FormerSystemAccounts::find(cx);
+        identity::check_system_account(&self.former_system_accounts, cx)?;
         self.servers.load_names(cx)?.check_server_name(cx)
     }
 
@@ -250,6 +252,9 @@ impl ClusterState {
         // In doubt, stored streams are offered to the cluster: as orphans they would be deleted.
         if cx.engine.files().exists(&cx.logs_dir().join(NAME)) != Ok(true) {
             self.orphan_sweeper.start_as_new_member(cx)?;
+        } else if !self.former_system_accounts.is_empty() {
+            // The other meta log may be the newer one.
+            orphans::begin_adoption(cx)?;
         }
         Ok(())
     }
