@@ -98,6 +98,9 @@ kinds! {
     /// A stream has started again without its messages.
     StreamEmptied = "stream_emptied", Critical, Operator, 0, "Stream was re-created empty",
         "Restore a backup, or accept the loss.";
+    /// A server keeps the files of a stream that its cluster could not take over.
+    StreamSetAside = "stream_set_aside", Critical, Operator, 0, "Stream was set aside",
+        "Export and restore it if you need it. Then move its files out of the store.";
     /// A follower's messages differ from its leader's.
     ReplicaDiffers = "replica_differs", Critical, Operator, 0, "Replica differs",
         "Remove the wrong replica, so that it is copied again.";

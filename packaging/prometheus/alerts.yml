@@ -128,6 +128,14 @@ groups:
           description: "Restore a backup, or accept the loss."
           runbook: docs/runbook.md#stream_emptied
 
+      - alert: NatsStreamSetAside
+        expr: gnatsd_problems{kind="stream_set_aside"} > 0
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Stream was set aside: {{ $labels.server_name }}"
+          description: "Export and restore it if you need it. Then move its files out of the store."
+          runbook: docs/runbook.md#stream_set_aside
+
       - alert: NatsReplicasDiffer
         expr: gnatsd_problem_start_time_seconds{kind="replica_differs"}
         labels: { severity: critical, owner: operator }

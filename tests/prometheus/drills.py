@@ -461,6 +461,20 @@ def stream_emptied(site, server, *_):
     site.follow("stream_emptied")
 
 
+@drill(servers=2, clustered=True)
+def stream_set_aside(site, server, other):
+    site.start()
+    server.create(num_replicas=2)
+    server.publish(1)
+    server.stop()
+    other.stop()
+    shutil.rmtree(server.store / "jetstream/SYS/_js_")
+    shutil.rmtree(other.store)
+    site.start()
+    site.expect("stream_set_aside")
+    site.follow("stream_set_aside")
+
+
 @drill("jetstream_stopped", "stream_emptied", servers=3, clustered=True)
 def a_running_server_is_removed(site, heir, _, removed):
     heir.edit("[n0]", "[n0, n2]")

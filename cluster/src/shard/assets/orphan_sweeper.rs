@@ -1,14 +1,16 @@
 //! The meta shard's part in dealing with [`super::orphans`]: it starts the checks of the stream
 //! shards, removes the logs that nobody uses, and deletes streams that were set aside long enough.
+//! It reports the conflicts, which only an operator deletes.
 //!
 //! Invariant: a log is removed only after all stream shards have reported their groups under
 //! confirmed assignments.
 
-use super::orphans::{ADOPTION_RETRY, ORPHANS_DIR, adoption_file, begin_adoption};
+use super::orphans::{ADOPTION_RETRY, CONFLICTS_DIR, ORPHANS_DIR, adoption_file, begin_adoption};
 use super::scale_down_marker::ScaleDownMarker;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
+use jetstream::problem::{Finding, Kind};
 use jetstream::shard::{Level, Unusable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -21,6 +23,10 @@ const LOW_SPACE_BYTES: u64 = 1 << 30;
 const SWEEP_INTERVAL: Time = Time::from_secs(600);
 /// Orphaned logs that one check removes. If there are more, another check follows.
 const LOGS_PER_CHECK: usize = 64;
+/// How often a directory that has conflicts is listed again.
+const CONFLICTS_INTERVAL: Time = Time::from_secs(5);
+/// The conflicts of one directory that are reported.
+const MAX_CONFLICTS: usize = 100;
 
 /// Starts the checks for orphans, and deletes unused logs and expired orphans on the meta shard.
 #[derive(Default)]
@@ -30,6 +36,9 @@ pub(crate) struct OrphanSweeper {
     /// The groups of each stream shard that has finished its check.
     checked: BTreeMap<usize, Vec<String>>,
     next_sweep: Option<Time>,
+    /// The streams that the cluster could not take over, by the directory that holds them.
+    conflicts: BTreeMap<PathBuf, Vec<PathBuf>>,
+    next_listing: Time,
 }
 
 impl OrphanSweeper {
@@ -76,6 +85,7 @@ impl OrphanSweeper {
 
         let running: Vec<String> = std::mem::take(checked).into_values().flatten().collect();
         if !cx.meta.assignments().is_recovering() {
+            self.list_conflicts(dirs_named(CONFLICTS_DIR, cx), cx);
             if let Err(error) = self.remove_orphaned_logs(&running, cx) {
                 cx.out.log(Level::Warn, &format!("JetStream keeps its orphaned logs: {error}"));
             }
@@ -119,25 +129,57 @@ impl OrphanSweeper {
         Ok(())
     }
 
-    /// Deletes the streams that were set aside long enough.
+    /// Returns a finding for each stream that the cluster could not take over.
+    pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
+        self.conflicts.values().flatten().map(|path| {
+            let cause = "Its name, subjects or replicas kept the cluster from taking it over.";
+            Finding::new(Kind::StreamSetAside, cause).with_item(path.display())
+        })
+    }
+
+    fn list_conflicts(&mut self, dirs: BTreeSet<PathBuf>, cx: &mut ClusterContext<'_>) {
+        self.next_listing = cx.time + CONFLICTS_INTERVAL;
+        for dir in dirs {
+            match cx.engine.files().list(&dir) {
+                Ok(entries) => {
+                    let streams = entries.iter().filter(|it| it.is_dir).take(MAX_CONFLICTS);
+                    let paths = streams.map(|it| dir.join(&it.name)).collect();
+                    self.conflicts.insert(dir, paths);
+                }
+                Err(error) => report_kept(&error, cx),
+            }
+        }
+        self.conflicts.retain(|_, paths| !paths.is_empty());
+    }
+
+    /// Deletes the orphans that were set aside long enough, and forgets conflicts that are gone.
     pub(crate) fn sweep(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.next_listing <= cx.time {
+            let dirs = self.conflicts.keys().cloned().collect();
+            self.list_conflicts(dirs, cx);
+        }
         if cx.time < *self.next_sweep.get_or_insert(cx.time + SWEEP_INTERVAL) {
             return;
         }
         self.next_sweep = Some(cx.time + SWEEP_INTERVAL);
 
-        let files = cx.engine.files();
-        let mut dirs = BTreeSet::from([cx.logs_dir().with_file_name(ORPHANS_DIR)]);
-        match files.stored_accounts(&cx.engine.accounts().account_names()) {
-            Ok(all) => dirs.extend(all.iter().map(|it| files.account_dir(it).join(ORPHANS_DIR))),
-            Err(error) => report_kept(&error, cx),
-        }
-        for dir in dirs {
+        for dir in dirs_named(ORPHANS_DIR, cx) {
             if let Err(error) = delete_expired(&dir, cx) {
                 report_kept(&error, cx);
             }
         }
     }
+}
+
+/// The paths that the directory of orphans or conflicts has in each account.
+fn dirs_named(name: &str, cx: &mut ClusterContext<'_>) -> BTreeSet<PathBuf> {
+    let files = cx.engine.files();
+    let mut dirs = BTreeSet::from([cx.logs_dir().with_file_name(name)]);
+    match files.stored_accounts(&cx.engine.accounts().account_names()) {
+        Ok(all) => dirs.extend(all.iter().map(|it| files.account_dir(it).join(name))),
+        Err(error) => report_kept(&error, cx),
+    }
+    dirs
 }
 
 fn report_kept(error: &Unusable, cx: &mut ClusterContext<'_>) {

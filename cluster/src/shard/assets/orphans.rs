@@ -581,6 +581,7 @@ mod tests {
     use crate::shard::tests::sharding::{assert_all_served, with_streams};
     use crate::shard::tests::test_cluster::TestCluster;
     use jetstream::disk::Disk;
+    use jetstream::problem::Kind;
     use serde_json::json;
     use std::path::Path;
 
@@ -717,6 +718,33 @@ mod tests {
         cluster.seconds(15);
         let files = cluster.disk(host).file_paths();
         assert!(files.iter().any(|it| it.starts_with(conflicts)), "{files:?}");
+    }
+
+    #[test]
+    fn a_conflict_is_a_problem_until_its_files_are_gone() {
+        let (mut cluster, host) = before_adoption(3);
+        for _ in 0..2 {
+            cluster.restart_all(false);
+            cluster.seconds(5);
+            assert!(cluster.findings(host).contains(&Kind::StreamSetAside), "{}", cluster.log());
+        }
+        remove(&cluster, host, "/js/$SYS/.conflicts");
+        cluster.seconds(6);
+        assert!(!cluster.findings(host).contains(&Kind::StreamSetAside));
+    }
+
+    /// Its files still asked for three replicas, so it became a conflict.
+    #[test]
+    fn a_replica_that_has_run_on_a_single_server_is_adopted() {
+        let (mut cluster, host) = before_adoption(3);
+        cluster.profiles[host].configure = |it| it.clustered = None;
+        cluster.start(host);
+        cluster.stop(host);
+        cluster.profiles[host].configure = |_| {};
+
+        (0..3).filter(|server| *server != host).for_each(|server| cluster.wipe(server));
+        (0..3).for_each(|server| cluster.start(server));
+        assert_eq!(cluster.content("S"), numbers(0..10));
     }
 
     /// After a start under a wrong name, the stream was re-created empty beside its files.

@@ -98,6 +98,7 @@ impl ServerShard {
         let Some(cluster) = self.cluster.as_deref() else { return };
 
         if is_first {
+            cluster.state.orphan_sweeper.findings().for_each(|finding| inspection.add(finding));
             for (asset, reason) in cluster.state.hosting.failures().reasons() {
                 let consumer = asset.consumer.as_deref().unwrap_or_default();
                 let finding = Finding::new(Kind::StoreFailed, "One of its servers cannot run it.");

@@ -16,6 +16,8 @@ use super::{Host, Level, Shard, StreamEntry};
 use crate::config::{RetentionPolicy, StreamConfig};
 use crate::shard::assets::create::NewStream;
 use crate::shard::{ShardContext, StreamId, StreamKey};
+use crate::store::Store;
+use crate::store::error::StoreResult;
 use crate::text;
 use crate::util::time::Timestamp;
 use files::{FoundConsumer, FoundStream, Unusable, name_of, repaired};
@@ -105,6 +107,18 @@ fn give_up_consumer(
     }
     cx.out.log(Level::Warn, &format!("    {label} is offline: {error}"));
     entry.set_consumer_offline(name, Some(error), cx);
+}
+
+/// Records that a former replica is the whole stream, so that a later cluster can take it over.
+fn make_unreplicated(
+    store: &mut dyn Store,
+    config: &mut StreamConfig,
+    now: Timestamp,
+) -> StoreResult<()> {
+    store.update_config(StreamConfig { num_replicas: 1, ..config.clone() }, now)?;
+    config.num_replicas = 1;
+    store.sync()?;
+    Ok(())
 }
 
 impl Shard {
@@ -315,14 +329,14 @@ impl Shard {
             return None;
         }
 
-        let config = repaired(meta.config);
+        let mut config = repaired(meta.config);
         let label = format!("'{account} > {}'", config.name);
         out.log(Level::Info, &format!("  Starting restore for stream {label}"));
         let store = opened
             .take_stream(account, &config)
             .unwrap_or_else(|| self.files.open_store(account, &config, meta.created, now));
         let found = store.and_then(|store| Ok((store, self.files.restore_point(&path, out)?)));
-        let (store, restore_point) = match found {
+        let (mut store, restore_point) = match found {
             Ok(found) => found,
             Err(error) => {
                 let reason = format!("Error recreating stream {label}: {error}");
@@ -330,6 +344,17 @@ impl Shard {
                 return None;
             }
         };
+
+        // With tiers, the number of replicas decides which limits apply.
+        if config.num_replicas > 1
+            && self.accounts.get(account).is_some_and(|it| !it.usage.is_tiered())
+        {
+            let text = match make_unreplicated(&mut *store, &mut config, now) {
+                Ok(()) => format!("  Stream {label} has left its cluster, and has one replica now"),
+                Err(error) => format!("  Could not give stream {label} one replica: {error}"),
+            };
+            out.log(Level::Warn, &text);
+        }
 
         let messages = store.fast_state().messages;
         let ids = opened.take_ids(account, &config.name);
