@@ -101,6 +101,9 @@ kinds! {
     /// A server keeps the files of a stream that its cluster could not take over.
     StreamSetAside = "stream_set_aside", Critical, Operator, 0, "Stream was set aside",
         "Export and restore it if you need it. Then move its files out of the store.";
+    /// The system account reaches a meta group that this server is not in.
+    ForeignCluster = "foreign_cluster", Critical, Operator, 10, "Two clusters are linked",
+        "Remove the link between them, or move all streams to one of them first.";
     /// A follower's messages differ from its leader's.
     ReplicaDiffers = "replica_differs", Critical, Operator, 0, "Replica differs",
         "Remove the wrong replica, so that it is copied again.";

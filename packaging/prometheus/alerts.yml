@@ -136,6 +136,15 @@ groups:
           description: "Export and restore it if you need it. Then move its files out of the store."
           runbook: docs/runbook.md#stream_set_aside
 
+      - alert: NatsForeignCluster
+        expr: gnatsd_problems{kind="foreign_cluster"} > 0
+        for: 1m
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Two clusters are linked: {{ $labels.server_name }}"
+          description: "Remove the link between them, or move all streams to one of them first."
+          runbook: docs/runbook.md#foreign_cluster
+
       - alert: NatsReplicasDiffer
         expr: gnatsd_problem_start_time_seconds{kind="replica_differs"}
         labels: { severity: critical, owner: operator }

@@ -475,6 +475,33 @@ def stream_set_aside(site, server, other):
     site.follow("stream_set_aside")
 
 
+@drill(servers=4)
+def foreign_cluster(site, *servers):
+    sides = {"left": servers[:2], "right": servers[2:]}
+    for name, side in sides.items():
+        routes = json.dumps([f"nats://127.0.0.1:{server.link}" for server in side])
+        for server in side:
+            server.add(f'cluster {{ name: {name}, listen: "127.0.0.1:{server.link}", routes: {routes} }}')
+    site.start()
+
+    def have_ids():
+        records = [server.store / "jetstream/SYS/_js_/members.json" for server in servers]
+        assert all(record.exists() and json.loads(record.read_text())["cluster_id"] for record in records)
+
+    eventually("cluster ids", have_ids)
+    ports = {server: reserve_port(site.stack) for server in servers}
+    remotes = json.dumps([{"name": name, "url": f"nats://127.0.0.1:{ports[side[0]]}"} for name, side in sides.items()])
+    for name, side in sides.items():
+        for server in side:
+            server.add(f'gateway {{ name: {name}, listen: "127.0.0.1:{ports[server]}", gateways: {remotes} }}')
+            server.restart()
+    site.expect("foreign_cluster")
+    site.wait_until_ready()
+    for server in servers:
+        server.edit("gateway {", "# gateway {")
+    site.follow("foreign_cluster", *servers)
+
+
 @drill("jetstream_stopped", "stream_emptied", servers=3, clustered=True)
 def a_running_server_is_removed(site, heir, _, removed):
     heir.edit("[n0]", "[n0, n2]")

@@ -315,6 +315,7 @@ impl ServerShard {
                         }
                         Verdict::Ignore => {}
                         Verdict::JoinHub => cluster.reset_meta(&mut cx),
+                        Verdict::WrongDirectory => cluster.refuse_foreign_directory(&mut cx),
                     }
                 }
             }

@@ -29,6 +29,7 @@ use crate::shard::assets::failures::Failures;
 use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
 use crate::shard::groups::partners::Suspicion;
+use crate::shard::meta::foreign_cluster;
 use crate::shard::meta::reconcile::Reconciler;
 use crate::shard::monitor::info::show_asset;
 use crate::shard::monitor::usage::Usage;
@@ -273,6 +274,9 @@ impl Router {
         if account != cx.settings.system_account {
             return self.relay_request(account, message, sender, to, cx);
         }
+        if foreign_cluster::is_foreign_request(&message, cx) {
+            return;
+        }
 
         let is_administration = std::str::from_utf8(&message.subject).is_ok_and(is_for_cluster);
         match request_info(&message) {
@@ -326,7 +330,8 @@ impl Router {
 
         let info = Value::Object(members);
         let reply = self.relay.expect(account, &message, cx.time);
-        let outbound = relay::outbound(message, reply, &info);
+        let mut outbound = relay::outbound(message, reply, &info);
+        foreign_cluster::address_request(&mut outbound, cx);
         if let Some(call) = std::str::from_utf8(&outbound.subject).ok().and_then(Call::parse)
             && let Err(error) =
                 self.large_replies.admit_reply(account, &call, cx.meta.assignments(), cx.time)

@@ -15,6 +15,7 @@ mod unapplied;
 mod work_queue;
 
 use super::is_over_after;
+use super::meta::foreign_cluster::ClusterId;
 use super::write_budget::{Reservation, Ticket, WriteBudget};
 use crate::entries::stream::unpacked_len;
 use crate::raft::storage::{GroupLog, LogJob, LogOptions};
@@ -189,6 +190,7 @@ pub(crate) struct Groups {
     leaderless: Vec<GroupId>,
     /// The Go servers.
     go_servers: BTreeSet<PeerId>,
+    cluster_id: Option<ClusterId>,
 }
 
 /// Whether none of the `go_servers` is, or is about to be, in a group that has the `config` and so
@@ -250,7 +252,8 @@ impl Groups {
         if let Some(earlier) = &earlier {
             earlier.raft.record_losses(&mut recovered);
         }
-        let transport = Transport::new(id, name, account, out);
+        let mut transport = Transport::new(id, name, account, out);
+        transport.set_cluster_id(self.cluster_id);
         let mut effects = Effects::default();
         let mut raft = Raft::new(config.clone(), &recovered, now, &mut effects);
 
@@ -429,6 +432,17 @@ impl Groups {
             self.partners.suspect_all();
         }
         self.go_servers = go_servers;
+    }
+
+    /// The id of the meta group, once it has one; `None` on a stream shard.
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.cluster_id
+    }
+
+    /// Sets the id that the requests of the meta group carry. Only for the meta shard.
+    pub(crate) fn set_cluster_id(&mut self, id: Option<ClusterId>) {
+        self.cluster_id = id;
+        self.groups.values_mut().for_each(|group| group.transport.set_cluster_id(id));
     }
 
     /// A Go server that is in a group, or assigned to it.

@@ -8,8 +8,10 @@ use crate::raft::types::{
 };
 use crate::raft::wire::{EXTENSION_LEN, WireError};
 use crate::raft::{Incoming, Outgoing, Raft, Time};
+use crate::shard::meta::{self, foreign_cluster::ClusterId};
 use bytes::Bytes;
 use jetstream::shard::{GroupId, Host, Outgoing as Message, Target};
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -26,6 +28,8 @@ const MAX_HELD_RECORDS: usize = 2;
 const MEMBER_KINDS: [&str; 2] = ["V", "AE"];
 /// The subjects of the leader: proposals and removals of peers.
 const LEADER_KINDS: [&str; 2] = ["P", "RP"];
+/// How the inboxes begin on which a member gets votes and confirmations.
+const RESPONSE_PREFIX: &[u8] = b"$NRG.R.";
 
 /// Sends and decodes the NATS messages of one RAFT group.
 pub(super) struct Transport {
@@ -38,6 +42,8 @@ pub(super) struct Transport {
     unsent: VecDeque<Outgoing>,
     /// See [`LONGEST_HOLD`].
     held_until: Time,
+    /// Follows the inbox in reply subjects, the one place where Go servers accept anything.
+    cluster_id: Option<ClusterId>,
 }
 
 impl Transport {
@@ -51,8 +57,16 @@ impl Transport {
         let entries_subject = format!("$NRG.AE.{name}");
         let unsent = VecDeque::new();
         let held_until = Time::ZERO;
-        let new =
-            Transport { id, name, account, leads: false, entries_subject, unsent, held_until };
+        let new = Transport {
+            id,
+            name,
+            account,
+            leads: false,
+            entries_subject,
+            unsent,
+            held_until,
+            cluster_id: None,
+        };
         new.subscribe_to(&MEMBER_KINDS, out);
         new
     }
@@ -67,6 +81,30 @@ impl Transport {
         &self.account
     }
 
+    pub(super) fn set_cluster_id(&mut self, id: Option<ClusterId>) {
+        self.cluster_id = id;
+    }
+
+    /// Whether a cluster id may follow this inbox.
+    fn takes_cluster_id(&self, inbox: &[u8]) -> bool {
+        self.name == meta::NAME && inbox.starts_with(RESPONSE_PREFIX)
+    }
+
+    fn reply_subject<'a>(&self, inbox: &'a [u8]) -> Cow<'a, [u8]> {
+        match self.cluster_id.filter(|_| self.takes_cluster_id(inbox)) {
+            Some(id) => Cow::Owned([inbox, format!(".{id}").as_bytes()].concat()),
+            None => Cow::Borrowed(inbox),
+        }
+    }
+
+    /// The subscriptions of an inbox. They do not depend on the cluster id, so that no response is
+    /// lost when the group gets one.
+    fn subscriptions(&self, inbox: &Inbox) -> impl Iterator<Item = String> {
+        let plain = String::from_utf8_lossy(&inbox.0).into_owned();
+        let with_id = self.takes_cluster_id(&inbox.0).then(|| format!("{plain}.*"));
+        std::iter::once(plain).chain(with_id)
+    }
+
     fn subject(&self, kind: &str) -> String {
         format!("$NRG.{kind}.{}", self.name)
     }
@@ -76,12 +114,15 @@ impl Transport {
     }
 
     pub(super) fn subscribe(&self, inbox: &Inbox, out: &mut dyn Host) {
-        let subject = String::from_utf8_lossy(&inbox.0);
-        out.subscribe(&self.account, self.id.client(), &subject, None, Target::Group(self.id));
+        for subject in self.subscriptions(inbox) {
+            out.subscribe(&self.account, self.id.client(), &subject, None, Target::Group(self.id));
+        }
     }
 
     pub(super) fn unsubscribe(&self, inbox: &Inbox, out: &mut dyn Host) {
-        out.unsubscribe(&self.account, &String::from_utf8_lossy(&inbox.0), Target::Group(self.id));
+        for subject in self.subscriptions(inbox) {
+            out.unsubscribe(&self.account, &subject, Target::Group(self.id));
+        }
     }
 
     pub(super) fn set_leads(&mut self, leads: bool, out: &mut dyn Host) {
@@ -140,7 +181,8 @@ impl Transport {
 
         if let Some(payload_crlf) = payload_crlf {
             let to = to.as_ref().map_or(self.entries_subject.as_bytes(), |to| &to.0);
-            out.send_shared(&self.account, self.id.client(), to, &reply.0, &payload_crlf);
+            let reply = self.reply_subject(&reply.0);
+            out.send_shared(&self.account, self.id.client(), to, &reply, &payload_crlf);
         }
         let rest = std::mem::take(&mut self.unsent).into_iter().skip(1);
         rest.fold(None, |next, message| self.send(message, now, out).or(next))
@@ -161,7 +203,8 @@ impl Transport {
     fn send_now(&self, message: &Outgoing, out: &mut dyn Host) {
         let none = Bytes::new();
         let mut deliver = |to: &[u8], reply: &Bytes, payload: &[u8]| {
-            let message = Message { reply, ..Message::plain(to, payload) };
+            let reply = self.reply_subject(reply);
+            let message = Message { reply: &reply, ..Message::plain(to, payload) };
             out.send(&self.account, self.id.client(), message);
         };
 
@@ -198,6 +241,10 @@ impl Transport {
         reply: &Bytes,
         payload: &Bytes,
     ) -> Result<Option<Incoming>, WireError> {
+        let with_id = if self.takes_cluster_id(to) { ClusterId::split_off(to) } else { None };
+        let inbox = with_id.map(|(inbox, _)| to.slice_ref(inbox));
+        let to = inbox.as_ref().unwrap_or(to);
+
         let reply = (!reply.is_empty()).then(|| Inbox(reply.clone()));
         let is_of = |kind: &str| {
             let name =

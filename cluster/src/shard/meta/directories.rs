@@ -5,11 +5,18 @@
 //! that starts asks them about its own. Nothing waits for a reply, since those who know may be
 //! down (docs/internals/decisions.md).
 //!
+//! The same notices give the meta group its [`ClusterId`], which its log cannot hold while Go servers
+//! must read that. Followers take the id of their leader. A leader without one waits until every
+//! member has told it, in its term, which id it has, and makes a new one only if none has any. So a
+//! group never has two, and makes none while a member is down, a Go server or of version 0.1.
+//!
 //! Invariant: a server is refused only while it starts, and replaces a directory only after that. A
 //! second server of its name has given up by then.
 
+use super::foreign_cluster::ClusterId;
 use crate::meta::nodes::peer_id;
 use crate::raft::Time;
+use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -21,6 +28,8 @@ pub(crate) const SUBJECT: &str = "$JSC.DIRECTORY";
 const ASK_FOR: Time = Time::from_secs(1);
 /// One announcement answers all questions of this time.
 const ANNOUNCE_AFTER: Time = Time::from_secs(1);
+/// How often a server announces itself while its leader has no cluster id.
+const REPEAT_AFTER: Time = Time::from_secs(10);
 /// The directories that are remembered of each server. One without a volume has a new one at every
 /// start.
 const MAX_REMEMBERED: usize = 16;
@@ -36,12 +45,19 @@ pub(super) struct Directories {
     others: BTreeMap<String, Vec<DirectoryId>>,
 }
 
+/// The cluster id that a server has in a term of the meta group.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct IdReport {
+    term: u64,
+    id: Option<ClusterId>,
+}
+
 /// A statement about a directory of the named server.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Notice {
-    Starts(String, DirectoryId),
-    Runs(String, DirectoryId),
+    Starts(String, DirectoryId, IdReport),
+    Runs(String, DirectoryId, IdReport),
     Replaced(String, DirectoryId),
 }
 
@@ -52,13 +68,16 @@ pub(super) struct DirectoryCheck {
     /// The end of [`ASK_FOR`].
     asks_until: Option<Time>,
     announce_at: Option<Time>,
+    announced_at: Time,
+    /// The last report of each member of the meta group.
+    reports: BTreeMap<PeerId, IdReport>,
 }
 
 impl DirectoryCheck {
     pub(super) fn new(mut known: Directories, cx: &ClusterContext<'_>) -> DirectoryCheck {
         known.own = known.own.or(Some(cx.now.nanos()));
         known.others.retain(|name, _| cx.nodes.get(peer_id(name)).is_some());
-        DirectoryCheck { known, asks_until: None, announce_at: Some(Time::ZERO) }
+        DirectoryCheck { known, announce_at: Some(Time::ZERO), ..DirectoryCheck::default() }
     }
 
     /// What the directory has to record.
@@ -73,25 +92,67 @@ impl DirectoryCheck {
             self.asks_until = Some(cx.time + ASK_FOR);
         }
 
+        if cx.groups.cluster_id().is_none() {
+            let id = if cx.meta.leads() { self.agreed_id(cx) } else { id_of_leader(cx) };
+            cx.groups.set_cluster_id(id);
+        }
+
+        let raft = cx.groups.raft(cx.meta.id());
+        // No leader has the term 0, so a report counts only once the log is open.
+        let term = raft.map_or(0, |raft| raft.hard_state().term.0);
+        let report = IdReport { term, id: cx.groups.cluster_id() };
+        let leader = raft.and_then(|raft| raft.leader_inbox());
+        let repeats = self.announced_at + REPEAT_AFTER <= cx.time
+            && leader.is_some_and(|(_, inbox)| ClusterId::split_off(&inbox.0).is_none());
+
         if self.is_starting(cx.time) {
-            Notice::Starts(cx.settings.server_name.clone(), own).send(cx);
-        } else if self.announce_at.take_if(|at| *at <= cx.time).is_some() {
-            Notice::Runs(cx.settings.server_name.clone(), own).send(cx);
+            Notice::Starts(cx.settings.server_name.clone(), own, report).send(cx);
+        } else if self.announce_at.take_if(|at| *at <= cx.time).is_some() || repeats {
+            self.announced_at = cx.time;
+            Notice::Runs(cx.settings.server_name.clone(), own, report).send(cx);
+        }
+    }
+
+    /// The id for a leader that has none, once all members have reported and do not differ.
+    fn agreed_id(&self, cx: &ClusterContext<'_>) -> Option<ClusterId> {
+        let term = cx.meta.term()?;
+        let members = cx.groups.raft(cx.meta.id())?.members();
+        if members.peers.len() < members.cluster_size as usize {
+            return None;
+        }
+
+        let mut ids: Vec<ClusterId> = Vec::new();
+        for peer in members.peers.iter().filter(|peer| **peer != cx.own) {
+            ids.extend(self.reports.get(peer).filter(|report| report.term == term.0)?.id);
+        }
+        ids.dedup();
+        match ids.as_slice() {
+            [] => Some(ClusterId::generate(cx)),
+            [id] => Some(*id),
+            _ => None,
         }
     }
 
     /// Handles a message on [`SUBJECT`]. Returns whether this server has to give up.
     pub(super) fn received(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) -> bool {
         let Ok(notice) = serde_json::from_slice::<Notice>(payload) else { return false };
+        if let Notice::Starts(name, _, report) | Notice::Runs(name, _, report) = &notice {
+            if report.id.is_some_and(|id| id.is_foreign(cx)) {
+                return false;
+            }
+            self.reports.insert(peer_id(name), *report);
+            self.reports.retain(|peer, _| cx.meta_members().contains(peer));
+        }
+
         match notice {
-            Notice::Starts(name, id) if name != cx.settings.server_name => {
+            Notice::Starts(name, id, _) if name != cx.settings.server_name => {
                 self.announce_at = self.announce_at.or(Some(cx.time + ANNOUNCE_AFTER));
                 let ids = self.known.others.get(&name).and_then(|ids| ids.split_last());
                 if ids.is_some_and(|(_, replaced)| replaced.contains(&id)) {
                     Notice::Replaced(name, id).send(cx);
                 }
             }
-            Notice::Runs(name, id)
+            Notice::Runs(name, id, _)
                 if name != cx.settings.server_name && cx.nodes.get(peer_id(&name)).is_some() =>
             {
                 let ids = self.known.others.entry(name).or_default();
@@ -116,6 +177,15 @@ impl DirectoryCheck {
     }
 }
 
+/// The cluster id of the leader, once this server's log has proved to be of the leader's group.
+fn id_of_leader(cx: &ClusterContext<'_>) -> Option<ClusterId> {
+    let raft = cx.groups.raft(cx.meta.id())?;
+    let (leader, inbox) = raft.leader_inbox()?;
+    let (_, id) = ClusterId::split_off(&inbox.0)?;
+    let are_members = [leader, cx.own].iter().all(|peer| raft.members().peers.contains(peer));
+    (are_members && raft.current(cx.time) && !cx.meta.assignments().is_recovering()).then_some(id)
+}
+
 impl Notice {
     fn send(self, cx: &mut ClusterContext<'_>) {
         cx.out.send_system(SUBJECT, json!(self).to_string().as_bytes());
@@ -124,6 +194,7 @@ impl Notice {
 
 #[cfg(test)]
 mod tests {
+    use super::ClusterId;
     use crate::shard::tests::inspection::LOGS;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::TestCluster;
@@ -170,5 +241,55 @@ mod tests {
         cluster.start(0);
         cluster.seconds(5);
         assert_eq!(cluster.meta_shard(0).disabled_reason(), None);
+    }
+
+    fn cluster_ids(cluster: &TestCluster) -> Vec<Option<ClusterId>> {
+        let running = (0..cluster.servers()).filter(|server| cluster.runs(*server));
+        running.map(|server| cluster.meta_of(server).groups.cluster_id()).collect()
+    }
+
+    /// Version 0.1 drops the id from the record, and a Go server that refills a disk writes none.
+    #[test]
+    fn a_group_makes_no_second_cluster_id_while_the_member_with_the_first_is_down() {
+        let mut cluster = TestCluster::new(3);
+        cluster.seconds(3);
+        let id = cluster_ids(&cluster)[0].expect("an id");
+        (0..3).for_each(|server| cluster.stop(server));
+        for server in 0..2 {
+            cluster.replay_journal(server);
+            let record = Path::new(LOGS).join("members.json");
+            cluster.disk(server).remove_file(&record).expect("a record");
+            cluster.start(server);
+        }
+        cluster.seconds(30);
+        assert_eq!(cluster_ids(&cluster), [None; 2]);
+
+        cluster.start(2);
+        cluster.seconds(15);
+        assert_eq!(cluster_ids(&cluster), [Some(id); 3]);
+
+        cluster.wipe(0);
+        cluster.start(0);
+        cluster.converge();
+        cluster.add_server();
+        cluster.seconds(15);
+        assert_eq!(cluster_ids(&cluster), [Some(id); 4]);
+    }
+
+    #[test]
+    fn a_cluster_id_ends_with_its_meta_log() {
+        let mut cluster = TestCluster::new(3);
+        cluster.seconds(3);
+        let old = cluster_ids(&cluster)[0];
+        for server in 0..3 {
+            cluster.stop(server);
+            cluster.replay_journal(server);
+            cluster.disk(server).remove_dir_all(&Path::new(LOGS).join("_meta_")).expect("a log");
+        }
+        cluster.restart_all(false);
+        cluster.seconds(15);
+        let new = cluster_ids(&cluster)[0];
+        assert!(new.is_some() && new != old);
+        assert_eq!(cluster_ids(&cluster), [new; 3]);
     }
 }

@@ -1,22 +1,31 @@
-//! Keeps the meta group apart from that of another cluster, which a wrong route has brought within
-//! reach.
+//! Keeps the meta group apart from that of another cluster, which a link or a wrong volume has
+//! brought within reach.
 //!
 //! All meta groups have one name, and RAFT's messages do not say which cluster they belong to. A
 //! member that followed the other leader would take its assignments, and give up its own streams.
-//! So a member ignores leaders and candidates that are not in its group while its own leader lives.
-//! It cannot ignore them for good: it may have missed the entry that added them.
+//! So each request carries the [`ClusterId`] in its reply subject, and one with another id is
+//! ignored. [`super::directories`] tells how a group gets its id.
+//!
+//! Where either side has no id, as with Go servers, a member ignores leaders and candidates that
+//! are not in its group while its own leader lives. It cannot ignore them for good: it may have
+//! missed the entry that added them.
 //!
 //! Leafnodes that have a meta group of their own, and then extend their hub's domain one by one,
 //! keep that group for as long as it has a leader. Then all give it up together. One that did so
 //! earlier would fetch the old log again, and one that never did would splice two unrelated logs.
 //!
-//! Invariant: a follower ignores foreign peers for no longer than the timeout without a sign of its
-//! own leader.
+//! Invariant: unless their ids differ, a follower ignores foreign peers for no longer than the
+//! timeout without a sign of its own leader.
 
 use crate::raft::types::{Index, PeerId, Record, Term, VoteRequest};
 use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
+use jetstream::headers;
+use jetstream::problem::{Finding, Kind};
 use jetstream::shard::{GroupId, Incoming, Level};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use xxhash_rust::xxh64::xxh64;
 
 /// For how many heartbeats a foreign peer is ignored without a sign of the group's own leader. That
 /// is less than an election timeout, so a member that is merely behind disturbs nobody.
@@ -24,6 +33,67 @@ const TIMEOUT: u32 = 3;
 /// After this many ignored entries or heartbeats the log tells of the other cluster, and again
 /// after ten times as many.
 const REPORT_AFTER: u32 = 10;
+/// The header of a relayed API request that only one meta group may serve.
+const ID_HEADER: &str = "Nats-Cluster-Id";
+
+/// The identity of a meta group. Its low 16 bits are a checksum, so that a damaged file does not
+/// turn a member into a stranger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClusterId(u64);
+
+impl ClusterId {
+    /// A new id, which is as random as that of the server.
+    pub(super) fn generate(cx: &ClusterContext<'_>) -> ClusterId {
+        let seed = cx.now.nanos().cast_unsigned();
+        ClusterId::with_checksum(xxh64(cx.settings.server_id.as_bytes(), seed))
+    }
+
+    fn with_checksum(bits: u64) -> ClusterId {
+        let high = bits & !0xffff;
+        ClusterId(high | (xxh64(&high.to_le_bytes(), 0) & 0xffff))
+    }
+
+    pub(super) fn is_intact(self) -> bool {
+        self == ClusterId::with_checksum(self.0)
+    }
+
+    fn parse(token: &[u8]) -> Option<ClusterId> {
+        let digits = std::str::from_utf8(token).ok().filter(|it| it.len() == 16)?;
+        u64::from_str_radix(digits, 16).ok().map(ClusterId)
+    }
+
+    /// Splits a subject whose last token is an id into the rest and that id.
+    pub(crate) fn split_off(subject: &[u8]) -> Option<(&[u8], ClusterId)> {
+        let dot = subject.iter().rposition(|byte| *byte == b'.')?;
+        Some((subject.get(..dot)?, ClusterId::parse(subject.get(dot + 1..)?)?))
+    }
+
+    /// Whether this server has an id, and it is another one.
+    pub(super) fn is_foreign(self, cx: &ClusterContext<'_>) -> bool {
+        cx.groups.cluster_id().is_some_and(|own| own != self)
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Reserves a relayed API request for this meta group, if another one may receive it too.
+pub(crate) fn address_request(request: &mut Incoming, cx: &ClusterContext<'_>) {
+    if let Some(id) = cx.groups.cluster_id().filter(|_| cx.meta.has_met_foreign_group()) {
+        let mut header = request.header.to_vec();
+        headers::append(&mut header, ID_HEADER, &id.to_string());
+        request.header = header.into();
+    }
+}
+
+/// Whether an API request is reserved for another meta group.
+pub(crate) fn is_foreign_request(request: &Incoming, cx: &ClusterContext<'_>) -> bool {
+    let id = headers::value(&request.header, ID_HEADER).and_then(ClusterId::parse);
+    id.is_some_and(|id| id.is_foreign(cx))
+}
 
 /// What this server has heard from outside its meta group.
 #[derive(Default)]
@@ -31,6 +101,8 @@ pub(crate) struct ForeignPeers {
     /// When the first foreign peer spoke after the last sign of the group's own leader.
     since: Option<Time>,
     ignored: u32,
+    /// What the log has said of a foreign leader, and until when that holds.
+    report: Option<(String, Time)>,
 }
 
 /// The leader or candidate behind a message, and whether it leads. Inquiries and empty candidates
@@ -47,16 +119,22 @@ fn claimant(message: &Incoming) -> Option<(PeerId, bool)> {
     }
 }
 
-/// Whether the meta group has run, and has only servers of this server's cluster.
+/// Whether the meta group has run, and has only [local](is_local_peer) members.
 pub(super) fn is_local_group(cx: &ClusterContext<'_>) -> bool {
     let Some(raft) = cx.groups.raft(cx.meta.id()) else { return false };
     let peers = &raft.members().peers;
     // The cluster of a member that has been down since this server's start is unknown.
-    let clusters: Vec<&str> = peers.iter().filter_map(|peer| cluster_of(*peer, cx)).collect();
+    let known: Vec<bool> = peers.iter().filter_map(|peer| is_local_peer(*peer, cx)).collect();
     raft.last().index > Index(0)
         && peers.len() > 1
-        && clusters.len() > peers.len() / 2
-        && clusters.iter().all(|name| *name == cx.settings.cluster)
+        && known.len() > peers.len() / 2
+        && !known.contains(&false)
+}
+
+/// Whether routes or gateways lead to a server, so that it is no hub; `None` if that is unknown.
+fn is_local_peer(peer: PeerId, cx: &ClusterContext<'_>) -> Option<bool> {
+    let name = cluster_of(peer, cx)?;
+    Some(name == cx.settings.cluster || cx.out.nearest_clusters().iter().any(|it| it == name))
 }
 
 fn cluster_of<'a>(peer: PeerId, cx: &'a ClusterContext<'_>) -> Option<&'a str> {
@@ -70,6 +148,8 @@ pub(crate) enum Verdict {
     Ignore,
     /// Give up the meta group for that of the hub, whose leader has sent the message.
     JoinHub,
+    /// The other members run another meta group than the one in this store directory.
+    WrongDirectory,
 }
 
 impl ForeignPeers {
@@ -85,23 +165,36 @@ impl ForeignPeers {
             return Verdict::Take;
         }
         let Some(raft) = cx.groups.raft(id) else { return Verdict::Take };
+        let is_foreign = ClusterId::split_off(&message.reply).is_some_and(|it| it.1.is_foreign(cx));
+        if is_foreign {
+            cx.meta.record_foreign_group();
+        }
         let Some((peer, leads)) = claimant(message) else {
             // A member that has joined the hub a moment earlier must not learn of the old log.
             let is_leaving = extends_hub && self.since.is_some() && !raft.has_live_leader(cx.time);
             let is_inquiry = message.subject.starts_with(b"$NRG.AE.");
-            let ignores = is_leaving && is_inquiry && is_local_group(cx);
+            let ignores = is_foreign || (is_leaving && is_inquiry && is_local_group(cx));
             return if ignores { Verdict::Ignore } else { Verdict::Take };
         };
 
         let members = raft.members();
-        if members.peers.contains(&peer) || raft.leader() == Some(peer) {
+        let is_member = members.peers.contains(&peer);
+        if is_foreign {
+            // Without a leader this server would go on to serve the other cluster's streams.
+            let is_starting = cx.meta.assignments().is_recovering() && raft.leader().is_none();
+            let is_routed = cluster_of(peer, cx) == Some(cx.settings.cluster.as_str());
+            if leads && is_member && is_routed && is_starting && peer != cx.own {
+                return Verdict::WrongDirectory;
+            }
+        } else if is_member || raft.leader() == Some(peer) {
             if leads {
                 self.since = None;
             }
             return Verdict::Take;
-        }
-        // A server that has never been in a whole group follows whoever leads.
-        if raft.last().index == Index(0) || members.peers.len() < members.cluster_size as usize {
+        } else if raft.last().index == Index(0)
+            || members.peers.len() < members.cluster_size as usize
+        {
+            // A server that has never been in a whole group follows whoever leads.
             return Verdict::Take;
         }
 
@@ -109,38 +202,60 @@ impl ForeignPeers {
             self.since = None;
         }
         if cx.time >= *self.since.get_or_insert(cx.time) + cx.settings.raft.heartbeat * TIMEOUT {
-            if !(extends_hub && is_local_group(cx)) {
+            let awaits_hub = extends_hub && is_local_group(cx);
+            let is_local = is_local_peer(peer, cx);
+            if !is_foreign && (!awaits_hub || is_local == Some(true)) {
                 return Verdict::Take;
             }
-            return match cluster_of(peer, cx) {
-                Some(name) if name == cx.settings.cluster => Verdict::Take,
-                Some(_) if leads => Verdict::JoinHub,
-                _ => Verdict::Ignore,
-            };
+            if awaits_hub && leads && is_local == Some(false) {
+                return Verdict::JoinHub;
+            }
         }
 
-        self.ignored = (self.ignored + u32::from(leads)) % (10 * REPORT_AFTER);
-        if leads && self.ignored == REPORT_AFTER {
-            let advice = if extends_hub {
-                "connect the system account of every server of this cluster to the hub"
-            } else {
-                "remove the routes between the two clusters"
-            };
-            let text = format!(
-                "JetStream ignores the metadata leader {}, which is not in this meta group: \
-                 {advice}",
-                cx.nodes.names(&[peer]),
-            );
-            cx.out.log(Level::Error, &text);
+        if leads {
+            self.record_leader(peer, extends_hub, cx);
         }
         Verdict::Ignore
+    }
+
+    /// Counts an ignored message of a leader, and reports one that persists.
+    fn record_leader(&mut self, leader: PeerId, extends_hub: bool, cx: &mut ClusterContext<'_>) {
+        let until = cx.time + cx.settings.raft.heartbeat * TIMEOUT;
+        if let Some((_, end)) = &mut self.report {
+            *end = until;
+        }
+        self.ignored = (self.ignored + 1) % (10 * REPORT_AFTER);
+        if self.ignored != REPORT_AFTER {
+            return;
+        }
+
+        let advice = if extends_hub {
+            "connect the system account of every server of this cluster to the hub"
+        } else {
+            "remove the links between the two clusters"
+        };
+        let text = format!(
+            "JetStream ignores the metadata leader {}, which is not in this meta group: {advice}",
+            cx.nodes.names(&[leader]),
+        );
+        cx.out.log(Level::Error, &text);
+        self.report = Some((text, until));
+    }
+
+    /// Returns the problem, while the leader of another meta group is heard.
+    pub(crate) fn finding(&self, now: Time) -> Option<Finding> {
+        let (text, _) = self.report.as_ref().filter(|(_, until)| now < *until)?;
+        Some(Finding::new(Kind::ForeignCluster, format!("{text}.")))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::shard::Settings;
-    use crate::shard::tests::test_cluster::TestCluster;
+    use crate::shard::tests::script::numbers;
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
+    use jetstream::disk::SimDisk;
+    use jetstream::problem::Kind;
     use serde_json::json;
 
     /// The two meta groups once became one without a word in the log, with different assignments on
@@ -173,7 +288,7 @@ mod tests {
             cluster.transit().cuts.clear();
             cluster.seconds(15);
             assert!(
-                cluster.log().contains("remove the routes between the two clusters"),
+                cluster.log().contains("remove the links between the two clusters"),
                 "{}",
                 cluster.log()
             );
@@ -215,5 +330,77 @@ mod tests {
         cluster.start(away);
         cluster.converge();
         assert_eq!(cluster.cluster_of(away).shards.view().members.len(), 4);
+    }
+
+    /// The clusters of the servers 0 to 2 and 3 to 5, which have made the streams `LEFT` and `RIGHT`
+    /// before a link has joined them.
+    fn linked_clusters() -> TestCluster {
+        let settings = Settings { expected_servers: 3, ..Settings::default() };
+        let mut cluster = TestCluster::started(Profile::clusters(&[3, 3]), settings, 0);
+        cluster.transit().cuts.extend((0..3).flat_map(|left| (3..6).map(move |it| (left, it))));
+        cluster.seconds(25);
+        for (server, name) in [(0, "LEFT"), (3, "RIGHT")] {
+            let config = json!({ "name": name, "num_replicas": 3 }).to_string();
+            cluster.api(server, &format!("STREAM.CREATE.{name}"), &config);
+            assert_eq!(cluster.ask(server, name, "kept").expect("an answer")["seq"], 1);
+        }
+        cluster.transit().cuts.clear();
+        cluster.seconds(15);
+        cluster
+    }
+
+    /// Both leaders replied to each request, and a site that restarted followed the other's leader.
+    #[test]
+    fn linked_clusters_serve_their_own_clients_and_report_each_other() {
+        let mut cluster = linked_clusters();
+        (3..6).for_each(|server| cluster.stop(server));
+        for server in 3..6 {
+            cluster.start(server);
+            cluster.seconds(15);
+        }
+        cluster.converge();
+        for server in 0..6 {
+            let name = if server < 3 { "LEFT" } else { "RIGHT" };
+            assert_eq!(cluster.api(server, "STREAM.NAMES", "")["streams"], json!([name]));
+            cluster.api(server, &format!("STREAM.INFO.{name}"), "");
+            assert!(cluster.findings(server).contains(&Kind::ForeignCluster), "{server}");
+        }
+
+        (3..6).for_each(|server| cluster.stop(server));
+        cluster.seconds(5);
+        assert!(!cluster.findings(0).contains(&Kind::ForeignCluster));
+    }
+
+    /// With its higher term it took over the meta group, or the two logs were spliced.
+    #[test]
+    fn a_volume_of_a_cluster_with_the_same_names_stops_only_its_own_server() {
+        for (elections, restarts_all) in [(0, false), (4, false), (4, true)] {
+            let mut other = TestCluster::three_of(Profile { id_suffix: "x", ..Profile::default() });
+            other.add_stream(json!({ "name": "OTHER" }));
+            other.seconds(2);
+            (0..elections).for_each(|_| drop(other.administer("META.LEADER.STEPDOWN", "")));
+            other.stop(0);
+
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.fill(0..5);
+            cluster.stop(0);
+            let own = cluster.swap_disk(0, other.swap_disk(0, SimDisk::new(0)));
+            if restarts_all {
+                cluster.restart_all(false);
+            } else {
+                cluster.start(0);
+            }
+            cluster.seconds(20);
+            let reason = cluster.meta_shard(0).disabled_reason();
+            assert!(reason.is_some_and(|it| it.contains("another cluster")), "{}", cluster.log());
+            assert_eq!(cluster.api(0, "STREAM.NAMES", "")["streams"], json!(["S"]));
+
+            other.swap_disk(0, cluster.swap_disk(0, own));
+            for (mut servers, name, count) in [(cluster, "S", 5), (other, "OTHER", 0)] {
+                servers.start(0);
+                servers.converge();
+                assert_eq!(servers.content(name), numbers(0..count));
+            }
+        }
     }
 }

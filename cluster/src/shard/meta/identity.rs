@@ -7,7 +7,10 @@
 
 use super::NAME;
 use super::directories::Directories;
+use super::foreign_cluster::ClusterId;
+use crate::meta::nodes::peer_id;
 use crate::raft::storage::LOGS_DIR;
+use crate::raft::types::{Index, PeerId};
 use crate::shard::ClusterContext;
 use crate::shard::assets::orphans::all_stored_streams;
 use jetstream::disk::Durability;
@@ -32,6 +35,7 @@ pub(super) struct Names {
     others: Vec<String>,
     #[serde(default)]
     pub directories: Directories,
+    pub cluster_id: Option<ClusterId>,
 }
 
 impl Names {
@@ -61,8 +65,12 @@ impl Names {
 
     /// The record that follows this one.
     pub(super) fn updated(&self, directories: Directories, cx: &ClusterContext<'_>) -> Names {
-        let mut next =
-            Names { own: cx.settings.server_name.clone(), directories, ..Names::default() };
+        let mut next = Names {
+            own: cx.settings.server_name.clone(),
+            directories,
+            cluster_id: cx.groups.cluster_id(),
+            ..Names::default()
+        };
         for node in cx.meta_members().iter().filter_map(|peer| cx.nodes.get(*peer)) {
             next.members.push(node.name.clone());
             if node.name != next.own && (node.online || self.others.contains(&node.name)) {
@@ -70,6 +78,14 @@ impl Names {
             }
         }
         next
+    }
+
+    /// Whether the open meta log is the one that this record was written for. It may have been
+    /// deleted since, or a Go server, which leaves the record alone, may have joined another group.
+    pub(super) fn describes_meta_log(&self, cx: &ClusterContext<'_>) -> bool {
+        let recorded: Vec<PeerId> = self.members.iter().map(|name| peer_id(name)).collect();
+        cx.groups.raft(cx.meta.id()).is_some_and(|raft| raft.last().index > Index(0))
+            && cx.meta_members().iter().all(|peer| recorded.contains(peer))
     }
 
     /// Refuses a start under another name that would lose data. Replicas count too: a rolling

@@ -109,6 +109,13 @@ impl Servers {
         Ok(&self.saved_names)
     }
 
+    /// Takes over what the last run knew of the meta group, if that is the one in the log.
+    pub(super) fn meta_opened(&mut self, cx: &mut ClusterContext<'_>) {
+        let is_known = self.saved_names.describes_meta_log(cx);
+        let id = self.saved_names.cluster_id.filter(|id| is_known && id.is_intact());
+        cx.groups.set_cluster_id(id);
+    }
+
     pub(super) fn directories_mut(&mut self) -> &mut DirectoryCheck {
         &mut self.directories
     }

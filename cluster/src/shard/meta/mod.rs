@@ -310,6 +310,17 @@ impl ClusterState {
         self.disable(reason.to_owned(), Files::Keep, cx);
     }
 
+    /// Disables JetStream, because the other members have another cluster id.
+    pub(super) fn refuse_foreign_directory(&mut self, cx: &mut ClusterContext<'_>) {
+        let reason = "the store directory belongs to another cluster than that of the meta leader";
+        let text = format!(
+            "JetStream being DISABLED, {reason}. Check the volumes of all servers, and start this \
+             one on its own volume or on an empty one"
+        );
+        cx.out.log(Level::Error, &text);
+        self.disable(reason.to_owned(), Files::Keep, cx);
+    }
+
     /// Handles a new member of the meta group, which may take the missing replicas of streams.
     fn server_added(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
         if cx.nodes.get(peer).is_none_or(|node| node.room.is_none()) {
@@ -360,6 +371,7 @@ impl ClusterState {
     }
 
     fn meta_opened(&mut self, cx: &mut ClusterContext<'_>) {
+        self.servers.meta_opened(cx);
         if self.leadership.is_meta_observer() {
             cx.out.log(Level::Info, "Turning JetStream metadata controller Observer Mode on");
         }
@@ -408,6 +420,7 @@ impl ClusterState {
             cx.groups.keep_log(cx.meta.id());
         }
         cx.close_group(cx.meta.id(), NAME);
+        cx.groups.set_cluster_id(None);
     }
 
     /// Gives up this server's own meta state to join another meta group. Its streams are offered to

@@ -55,6 +55,7 @@ pub(crate) struct Meta {
     is_member: bool,
     /// The error that stopped this server from applying meta entries.
     failure: Option<String>,
+    has_met_foreign_group: bool,
 }
 
 impl Meta {
@@ -217,6 +218,15 @@ impl Meta {
         for op in ops {
             planned.apply(op);
         }
+    }
+
+    /// Whether a message with another cluster id has arrived since the start.
+    pub(super) fn has_met_foreign_group(&self) -> bool {
+        self.has_met_foreign_group
+    }
+
+    pub(super) fn record_foreign_group(&mut self) {
+        self.has_met_foreign_group = true;
     }
 
     pub(super) fn opened(&mut self, now: Time) {

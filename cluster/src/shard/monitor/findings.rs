@@ -96,9 +96,13 @@ impl ServerShard {
         let is_first = inspection.is_between_shards();
         let streams = inspection.step(&mut self.engine, now);
         let Some(cluster) = self.cluster.as_deref() else { return };
+        let view = cluster.view(&self.engine, now);
 
         if is_first {
-            cluster.state.orphan_sweeper.findings().for_each(|finding| inspection.add(finding));
+            let foreign = cluster.state.foreign_peers.finding(view.time);
+            for finding in cluster.state.orphan_sweeper.findings().chain(foreign) {
+                inspection.add(finding);
+            }
             for (asset, reason) in cluster.state.hosting.failures().reasons() {
                 let consumer = asset.consumer.as_deref().unwrap_or_default();
                 let finding = Finding::new(Kind::StoreFailed, "One of its servers cannot run it.");
@@ -107,7 +111,6 @@ impl ServerShard {
             }
         }
 
-        let view = cluster.view(&self.engine, now);
         for finding in streams.into_iter().filter_map(|id| replica_finding(view, id)) {
             inspection.add(finding);
         }
