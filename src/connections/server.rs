@@ -75,6 +75,8 @@ pub struct Reloaded {
 pub enum HubEvent {
     /// The system account is connected; whether the hub's JetStream domain is this server's too.
     SharesDomain(bool),
+    /// The hub has the same domain, but is not extended because streams would be lost.
+    ExtensionRefused,
     /// The remote of an account with `jetstream_cluster_migrate` is down. Leaders leave after this
     /// delay.
     Down(String, std::time::Duration),
@@ -87,6 +89,9 @@ pub(crate) type OnHubEvent = Box<dyn Fn(HubEvent) + Send + Sync>;
 
 /// Whether the account of that name has JetStream on this server.
 pub(crate) type HasJetStream = Box<dyn Fn(&str) -> bool + Send + Sync>;
+
+/// Whether extending a hub's JetStream domain would lose streams.
+pub(crate) type NeedsOwnMetaGroup = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// The connections layer of the server.
 pub struct ServerConnections {
@@ -116,6 +121,8 @@ pub struct ServerConnections {
     pub(crate) has_jetstream: OnceLock<HasJetStream>,
     /// Set by the services layer.
     pub(crate) on_hub_event: OnceLock<OnHubEvent>,
+    /// Set by the services layer.
+    pub(crate) needs_own_meta_group: OnceLock<NeedsOwnMetaGroup>,
 }
 
 impl ServerConnections {
@@ -167,6 +174,7 @@ impl ServerConnections {
             gateways: OnceLock::new(),
             has_jetstream: OnceLock::new(),
             on_hub_event: OnceLock::new(),
+            needs_own_meta_group: OnceLock::new(),
             core,
         };
         server.replace_tls(tls);

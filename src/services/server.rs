@@ -53,6 +53,11 @@ impl ServerServices {
             jetstream.is_some_and(|jetstream| jetstream.accounts().with_streams.contains(account))
         }));
         let services = Arc::downgrade(&server);
+        let _ = server.connections().needs_own_meta_group.set(Box::new(move || {
+            let jetstream = services.upgrade().and_then(|services| services.jetstream());
+            jetstream.is_some_and(|jetstream| jetstream.needs_own_meta_group())
+        }));
+        let services = Arc::downgrade(&server);
         let _ = server.connections().on_hub_event.set(Box::new(move |event| {
             if let Some(jetstream) = services.upgrade().and_then(|services| services.jetstream()) {
                 jetstream.hub_event(event);

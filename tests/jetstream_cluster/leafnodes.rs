@@ -334,11 +334,8 @@ fn leafnodes_with_a_meta_group_of_their_own_join_a_hub_one_by_one() {
         let own_port = "leafnodes { listen: \"127.0.0.1:-1\"\n";
         let mut edge = leaves(3, "", format!("{own_port}}}"));
         edge.start_all();
-        let streams = [("ONE", 1), ("THREE", 3)];
-        for (name, replicas) in streams {
-            edge.client(0).create_stream(json!({ "name": name, "num_replicas": replicas }));
-            edge.client(0).publish(name, "kept");
-        }
+        edge.client(0).create_stream(json!({ "name": "ONE" }));
+        edge.client(0).publish("ONE", "kept");
 
         edge.layout.extra = remotes(&port, &BOTH_ACCOUNTS, "").replace("leafnodes {", own_port);
         let first = edge.meta_leader();
@@ -361,9 +358,36 @@ fn leafnodes_with_a_meta_group_of_their_own_join_a_hub_one_by_one() {
         }
         edge.client(0).wait_for_messages("HUB", 0);
         hub.client(0).wait_for_messages("ONE", 1);
-        // No single replica stands for a whole stream, so each keeps its files.
-        for n in 0..3 {
-            edge.wait_for_log(n, "cannot take over stream 'A > THREE'");
-        }
     });
+}
+
+/// A reload that connected the system account made the leafnodes set all their replicas aside.
+#[test]
+fn leafnodes_with_a_replicated_stream_do_not_extend_their_hub() {
+    let (hub, port) = hub("");
+    let own_port = "leafnodes { listen: \"127.0.0.1:-1\"\n";
+    let mut edge = leaves(2, "", format!("{own_port}}}"));
+    edge.start_all();
+    for node in &edge.nodes {
+        let path = node.store.path().join("jetstream/SYS/_js_/members.json");
+        eventually("a record of the meta group", || {
+            let record = std::fs::read_to_string(&path).ok();
+            record.filter(|it| it.contains(r#""has_own_group":true"#)).ok_or(String::new())
+        });
+    }
+    edge.client(0).create_stream(json!({ "name": "S", "num_replicas": 2 }));
+    edge.client(0).publish("S", "kept");
+    edge.settled_peers("S", 2);
+
+    edge.layout.extra = remotes(&port, &BOTH_ACCOUNTS, "").replace("leafnodes {", own_port);
+    edge.stop(0);
+    edge.launch(0);
+    edge.reload(1);
+    for n in 0..2 {
+        edge.wait_for_log(n, "JetStream not extended, the hub takes over only");
+        edge.wait_for_monitor(n, "/healthz", json!({ "status": "ok" }));
+    }
+    edge.client(0).wait_for_messages("S", 1);
+    wait_for_members(&edge, 2);
+    wait_for_members(&hub, 2);
 }

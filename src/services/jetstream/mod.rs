@@ -74,6 +74,8 @@ pub struct Handle {
     accounts: Mutex<Accounts>,
     /// The meta group of a cluster, as of a recent pass.
     meta: Mutex<Option<MetaReport>>,
+    needs_own_meta_group: AtomicBool,
+    has_refused_extension: AtomicBool,
     failed: Mutex<Option<String>>,
     disabled: AtomicBool,
     disk_times: Arc<timed_disk::DiskTimes>,
@@ -137,6 +139,8 @@ impl Handle {
             account_commands: CommandQueue::new(Inbox::new()),
             accounts: Mutex::new(Accounts { by_shard, merged: Arc::default() }),
             meta: Mutex::new(None),
+            needs_own_meta_group: AtomicBool::new(false),
+            has_refused_extension: AtomicBool::new(false),
             failed: Mutex::new(None),
             disabled: AtomicBool::new(false),
             disk_times,
@@ -287,11 +291,27 @@ impl Handle {
         }
     }
 
+    /// [`ServerShard::needs_own_meta_group`], as recent as [`Handle::meta`].
+    pub fn needs_own_meta_group(&self) -> bool {
+        self.needs_own_meta_group.load(Ordering::Relaxed)
+    }
+
+    /// Whether the system account's last connection to a hub was kept from extending its domain.
+    pub fn has_refused_extension(&self) -> bool {
+        self.has_refused_extension.load(Ordering::Relaxed)
+    }
+
     /// Tells the shards about a leafnode connection to a hub.
     pub fn hub_event(&self, event: HubEvent) {
         // A worker that has ended leads nothing.
         let (account, delay) = match event {
+            HubEvent::ExtensionRefused => {
+                self.has_refused_extension.store(true, Ordering::Relaxed);
+                self.shards[0].post(|member, now, out| member.keep_own_meta_group(now, out));
+                return;
+            }
             HubEvent::SharesDomain(shares) => {
+                self.has_refused_extension.store(false, Ordering::Relaxed);
                 self.shards[0]
                     .post(move |member, now, out| member.set_extends_domain(shares, now, out));
                 return;

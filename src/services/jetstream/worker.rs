@@ -803,6 +803,8 @@ impl Worker {
             self.meta_published = Some((Instant::now(), fingerprint));
             let time = self.clock.notify(&mut self.engine);
             *self.handle.meta.lock() = self.engine.meta_report(time);
+            let is_needed = self.engine.needs_own_meta_group();
+            self.handle.needs_own_meta_group.store(is_needed, Ordering::Relaxed);
         }
     }
 

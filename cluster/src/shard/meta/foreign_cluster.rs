@@ -13,13 +13,17 @@
 //! Leafnodes that have a meta group of their own, and then extend their hub's domain one by one,
 //! keep that group for as long as it has a leader. Then all give it up together. One that did so
 //! earlier would fetch the old log again, and one that never did would splice two unrelated logs.
+//! They never do while they have streams that the hub cannot take over. A server that knows this in
+//! time keeps JetStream off the connection, since a hub of Go servers would follow its leader.
 //!
-//! Invariant: unless their ids differ, a follower ignores foreign peers for no longer than the
-//! timeout without a sign of its own leader.
+//! Invariant: unless their ids differ or they are of its hub, a follower ignores foreign peers for
+//! no longer than the timeout without a sign of its own leader.
 
+use crate::meta::Assignments;
 use crate::raft::types::{Index, PeerId, Record, Term, VoteRequest};
 use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
+use jetstream::config::StorageType;
 use jetstream::headers;
 use jetstream::problem::{Finding, Kind};
 use jetstream::shard::{GroupId, Incoming, Level};
@@ -131,6 +135,26 @@ pub(super) fn is_local_group(cx: &ClusterContext<'_>) -> bool {
         && !known.contains(&false)
 }
 
+/// Whether the meta group reaches over no leafnode connection; `None` while that is unknown.
+pub(super) fn has_only_local_members(cx: &ClusterContext<'_>) -> Option<bool> {
+    let mut verdict = is_local_group(cx).then_some(true);
+    for peer in cx.meta_members() {
+        match is_local_peer(*peer, cx) {
+            Some(true) => {}
+            Some(false) => return Some(false),
+            None => verdict = None,
+        }
+    }
+    verdict
+}
+
+/// Whether another meta group could take over all streams: each has one replica, in files.
+pub(super) fn are_adoptable(assignments: &Assignments) -> bool {
+    assignments.all().map(|stream| &stream.assignment).all(|it| {
+        it.replicas() <= 1 && !it.group.is_replicated() && it.group.storage == StorageType::File
+    })
+}
+
 /// Whether routes or gateways lead to a server, so that it is no hub; `None` if that is unknown.
 fn is_local_peer(peer: PeerId, cx: &ClusterContext<'_>) -> Option<bool> {
     let name = cluster_of(peer, cx)?;
@@ -207,7 +231,11 @@ impl ForeignPeers {
             if !is_foreign && (!awaits_hub || is_local == Some(true)) {
                 return Verdict::Take;
             }
-            if awaits_hub && leads && is_local == Some(false) {
+            if awaits_hub
+                && leads
+                && is_local == Some(false)
+                && are_adoptable(cx.meta.assignments())
+            {
                 return Verdict::JoinHub;
             }
         }
@@ -229,7 +257,9 @@ impl ForeignPeers {
             return;
         }
 
-        let advice = if extends_hub {
+        let advice = if extends_hub && !are_adoptable(cx.meta.assignments()) {
+            "the hub takes over only streams with one replica in files, so remove the connection"
+        } else if extends_hub {
             "connect the system account of every server of this cluster to the hub"
         } else {
             "remove the links between the two clusters"
@@ -402,5 +432,41 @@ mod tests {
                 assert_eq!(servers.content(name), numbers(0..count));
             }
         }
+    }
+
+    /// All replicated streams were set aside.
+    #[test]
+    fn leafnodes_join_their_hub_only_when_it_can_take_over_all_streams() {
+        let mut cluster = linked_clusters();
+        let extend = |cluster: &mut TestCluster, extends: bool| {
+            cluster.allowing_syncs(|cluster| {
+                for server in 0..3 {
+                    cluster.inside(server, "", |state, cx| state.observe_meta(extends, cx));
+                }
+                cluster.seconds(30);
+            });
+        };
+        let has_reset = |cluster: &TestCluster| cluster.log().contains("this server is reset");
+
+        // The connection asks before there is a leader.
+        cluster.stop(0);
+        cluster.start(0);
+        cluster.run_for(std::time::Duration::ZERO);
+        assert!(cluster.meta_shard(0).needs_own_meta_group());
+        cluster.converge();
+
+        extend(&mut cluster, true);
+        assert!(!has_reset(&cluster));
+        assert!(cluster.findings(0).contains(&Kind::ForeignCluster));
+        assert_eq!(cluster.content("LEFT"), ["kept"]);
+
+        extend(&mut cluster, false);
+        cluster.api(0, "STREAM.UPDATE.LEFT", r#"{"name":"LEFT","num_replicas":1}"#);
+        cluster.converge();
+        assert!(!cluster.meta_shard(0).needs_own_meta_group());
+        extend(&mut cluster, true);
+        assert!(has_reset(&cluster));
+        assert_eq!(cluster.api(0, "STREAM.NAMES", "")["streams"], json!(["LEFT", "RIGHT"]));
+        assert_eq!(cluster.content("LEFT"), ["kept"]);
     }
 }

@@ -36,6 +36,9 @@ pub(super) struct Names {
     #[serde(default)]
     pub directories: Directories,
     pub cluster_id: Option<ClusterId>,
+    /// The meta group is known not to be that of a hub.
+    #[serde(default)]
+    pub has_own_group: bool,
 }
 
 impl Names {

@@ -5,6 +5,7 @@
 
 use super::broken_routes::BrokenRoutes;
 use super::directories::DirectoryCheck;
+use super::foreign_cluster::has_only_local_members;
 use super::identity::Names;
 use super::lost_watchers::LostWatchers;
 use crate::meta::nodes::{Node, Nodes, peer_id};
@@ -53,6 +54,7 @@ pub(crate) struct Servers {
     names_file: Hint,
     directories: DirectoryCheck,
     not_extended_file: Hint,
+    has_own_group: bool,
     broken_routes: BrokenRoutes,
     lost_watchers: LostWatchers,
 }
@@ -114,6 +116,17 @@ impl Servers {
         let is_known = self.saved_names.describes_meta_log(cx);
         let id = self.saved_names.cluster_id.filter(|id| is_known && id.is_intact());
         cx.groups.set_cluster_id(id);
+        self.has_own_group = is_known && self.saved_names.has_own_group;
+    }
+
+    /// Whether this server would have to give up its meta group to extend a hub. False in doubt,
+    /// and once a connection extends one: it must do so again after a reconnect.
+    pub(super) fn has_own_group(&self) -> bool {
+        self.has_own_group
+    }
+
+    pub(super) fn forget_own_group(&mut self) {
+        self.has_own_group = false;
     }
 
     pub(super) fn directories_mut(&mut self) -> &mut DirectoryCheck {
@@ -205,6 +218,12 @@ impl Servers {
         self.directories.tick(cx);
 
         leave_out_servers_without_jetstream(cx);
+        if !is_observer
+            && cx.meta.leader().is_some()
+            && let Some(is_local) = has_only_local_members(cx)
+        {
+            self.has_own_group = is_local;
+        }
         self.save_names(cx);
         if cx.meta.leader().is_some() || cx.shards.is_disabled() {
             self.next_report = None;
@@ -241,7 +260,8 @@ impl Servers {
     }
 
     fn save_names(&mut self, cx: &mut ClusterContext<'_>) {
-        let names = self.saved_names.updated(self.directories.known().clone(), cx);
+        let mut names = self.saved_names.updated(self.directories.known().clone(), cx);
+        names.has_own_group = self.has_own_group;
         if cx.meta.leader().is_some() && names != self.saved_names {
             let path = Names::path(cx);
             let content = json!(names).to_string();

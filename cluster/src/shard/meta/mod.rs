@@ -39,7 +39,8 @@ use crate::raft::storage::LogOptions;
 use crate::raft::types::{EntryKind, PeerId, Record};
 use jetstream::config::StorageType;
 use jetstream::metadata::Metadata;
-use jetstream::shard::{GroupId, Level, StreamKey, Target};
+use jetstream::shard::{GroupId, Host, Level, StreamKey, Target};
+use jetstream::util::time::Timestamp;
 use membership::ServerEvent;
 use reconcile::Reconciler;
 use serde_json::json;
@@ -61,6 +62,24 @@ impl ServerShard {
         if let Some(cluster) = &mut self.cluster {
             cluster.services.settings.meta_compaction = thresholds;
             cluster.state.meta_snapshots.check_now();
+        }
+    }
+
+    /// Whether extending a hub's domain would lose streams; false on any shard but the meta shard.
+    pub fn needs_own_meta_group(&self) -> bool {
+        self.meta_shard().is_some_and(|cluster| {
+            cluster.state.servers.has_own_group()
+                && !foreign_cluster::are_adoptable(cluster.services.meta.assignments())
+        })
+    }
+
+    /// Stops waiting for a hub that is not extended because of
+    /// [`ServerShard::needs_own_meta_group`]. The next start waits for it again.
+    pub fn keep_own_meta_group(&mut self, now: Timestamp, out: &mut dyn Host) {
+        if let Some((cluster, mut cx)) = self.split(now, out)
+            && cluster.leadership.set_meta_observer(false)
+        {
+            cluster.stop_observing_meta(&mut cx);
         }
     }
 }
@@ -346,19 +365,28 @@ impl ClusterState {
 
     /// Sets whether this server extends its hub's domain, as a leafnode connection has shown.
     pub(super) fn observe_meta(&mut self, observes: bool, cx: &mut ClusterContext<'_>) {
+        if observes {
+            self.servers.forget_own_group();
+        }
         if !self.leadership.set_meta_observer(observes) {
             return;
         }
         self.servers.remember_extension(observes, cx);
 
-        if observes && foreign_cluster::is_local_group(cx) {
-            // The members give up their group together, when none of them leads it any more.
-            return self.assets.withdraw(cx.meta.id(), cx);
+        if !observes {
+            self.stop_observing_meta(cx);
+        } else if foreign_cluster::is_local_group(cx)
+            || !foreign_cluster::are_adoptable(cx.meta.assignments())
+        {
+            // The members give up their group together, when none of them leads it any more and no
+            // stream would be lost.
+            self.assets.withdraw(cx.meta.id(), cx);
+        } else {
+            self.reset_meta(cx);
         }
-        if observes {
-            return self.reset_meta(cx);
-        }
+    }
 
+    fn stop_observing_meta(&mut self, cx: &mut ClusterContext<'_>) {
         cx.out.log(Level::Info, "Turning JetStream metadata controller Observer Mode off");
         if !self.leadership.must_observe(cx.meta.id(), &self.assets, cx)
             && cx.meta.failure().is_none()

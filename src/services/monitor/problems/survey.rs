@@ -42,6 +42,13 @@ impl Survey {
             survey.findings.push(failed("It needs a restart after a disk error."));
         }
 
+        if handle.has_refused_extension()
+            && server.core().options().shares_system_account_with_hub()
+        {
+            let cause = "It does not extend its hub, which could not take over all of its streams.";
+            survey.findings.push(Finding::new(Kind::ForeignCluster, cause));
+        }
+
         survey.is_complete = survey.add_jetstream(&handle).is_some();
         if !survey.is_complete {
             survey.findings.push(stopped("A shard does not answer."));

@@ -475,10 +475,20 @@ impl Leaf {
         } else {
             !own.is_empty() || options.jetstream.extension_hint.eq_ignore_ascii_case("will_extend")
         };
-        let extends =
+        let mut extends =
             is_system && own == domain && can_share && !defaults.values().any(String::is_empty);
         if is_system && self.dialed.is_some() && options.shares_system_account_with_hub() {
-            server.hub_event(HubEvent::SharesDomain(extends));
+            if extends && server.needs_own_meta_group.get().is_some_and(|needs| needs()) {
+                extends = false;
+                server.hub_event(HubEvent::ExtensionRefused);
+                log_error!(
+                    self.link_state,
+                    "JetStream not extended, the hub takes over only streams with one replica in \
+                     files: scale down or delete the others and restart, or set another `domain`"
+                );
+            } else {
+                server.hub_event(HubEvent::SharesDomain(extends));
+            }
         }
 
         if extends {
