@@ -189,7 +189,8 @@ impl ForeignPeers {
             return Verdict::Take;
         }
         let Some(raft) = cx.groups.raft(id) else { return Verdict::Take };
-        let is_foreign = ClusterId::split_off(&message.reply).is_some_and(|it| it.1.is_foreign(cx));
+        let claimed = ClusterId::split_off(&message.reply).map(|(_, claimed)| claimed);
+        let is_foreign = claimed.is_some_and(|claimed| claimed.is_foreign(cx));
         if is_foreign {
             cx.meta.record_foreign_group();
         }
@@ -226,7 +227,9 @@ impl ForeignPeers {
             self.since = None;
         }
         if cx.time >= *self.since.get_or_insert(cx.time) + cx.settings.raft.heartbeat * TIMEOUT {
-            let awaits_hub = extends_hub && is_local_group(cx);
+            // A hub's group looks local to a leafnode that has missed the replacement of its servers.
+            let has_joined = claimed.is_some() && claimed == cx.groups.cluster_id();
+            let awaits_hub = extends_hub && !has_joined && is_local_group(cx);
             let is_local = is_local_peer(peer, cx);
             if !is_foreign && (!awaits_hub || is_local == Some(true)) {
                 return Verdict::Take;
@@ -405,7 +408,8 @@ mod tests {
     #[test]
     fn a_volume_of_a_cluster_with_the_same_names_stops_only_its_own_server() {
         for (elections, restarts_all) in [(0, false), (4, false), (4, true)] {
-            let mut other = TestCluster::three_of(Profile { id_suffix: "x", ..Profile::default() });
+            let profile = Profile { id_suffix: "x", ..Profile::default() };
+            let mut other = TestCluster::of(vec![profile; 3], Settings::default(), 100);
             other.add_stream(json!({ "name": "OTHER" }));
             other.seconds(2);
             (0..elections).for_each(|_| drop(other.administer("META.LEADER.STEPDOWN", "")));

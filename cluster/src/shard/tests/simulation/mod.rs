@@ -178,6 +178,11 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
             }
         }
         assert!(!cluster.log().contains("differs from its leader"), "digests have differed");
+        let running = (0..servers).filter(|server| cluster.runs(*server));
+        let mut ids: Vec<_> =
+            running.filter_map(|server| cluster.meta_of(server).groups.cluster_id()).collect();
+        ids.dedup();
+        assert!(ids.len() <= 1 && !cluster.log().contains("belongs to another cluster"), "{ids:?}");
         cluster.assert_space_comes_back();
     }));
     let log = cluster.log();
