@@ -128,6 +128,23 @@ groups:
           description: "Restore a backup, or accept the loss."
           runbook: docs/runbook.md#stream_emptied
 
+      - alert: NatsStreamSetAside
+        expr: gnatsd_problems{kind="stream_set_aside"} > 0
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Stream was set aside: {{ $labels.server_name }}"
+          description: "Export and restore it if you need it. Then move its files out of the store."
+          runbook: docs/runbook.md#stream_set_aside
+
+      - alert: NatsForeignCluster
+        expr: gnatsd_problems{kind="foreign_cluster"} > 0
+        for: 1m
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Two clusters are linked: {{ $labels.server_name }}"
+          description: "Remove the link between them, or move all streams to one of them first."
+          runbook: docs/runbook.md#foreign_cluster
+
       - alert: NatsReplicasDiffer
         expr: gnatsd_problem_start_time_seconds{kind="replica_differs"}
         labels: { severity: critical, owner: operator }

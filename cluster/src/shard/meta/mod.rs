@@ -13,7 +13,7 @@ pub(crate) mod broken_routes;
 pub(crate) mod directories;
 pub(crate) mod evacuation_room;
 pub(crate) mod foreign_cluster;
-mod identity;
+pub(crate) mod identity;
 pub(crate) mod leader_queue;
 pub(crate) mod legacy_leaders;
 pub(crate) mod lost_watchers;
@@ -40,7 +40,8 @@ use crate::raft::storage::LogOptions;
 use crate::raft::types::{EntryKind, PeerId, Record};
 use jetstream::config::StorageType;
 use jetstream::metadata::Metadata;
-use jetstream::shard::{GroupId, Level, StreamKey, Target};
+use jetstream::shard::{GroupId, Host, Level, StreamKey, Target};
+use jetstream::util::time::Timestamp;
 use membership::ServerEvent;
 use reconcile::Reconciler;
 use serde_json::json;
@@ -62,6 +63,24 @@ impl ServerShard {
         if let Some(cluster) = &mut self.cluster {
             cluster.services.settings.meta_compaction = thresholds;
             cluster.state.meta_snapshots.check_now();
+        }
+    }
+
+    /// Whether extending a hub's domain would lose streams; false on any shard but the meta shard.
+    pub fn needs_own_meta_group(&self) -> bool {
+        self.meta_shard().is_some_and(|cluster| {
+            cluster.state.servers.has_own_group()
+                && !foreign_cluster::are_adoptable(cluster.services.meta.assignments())
+        })
+    }
+
+    /// Stops waiting for a hub that is not extended because of
+    /// [`ServerShard::needs_own_meta_group`]. The next start waits for it again.
+    pub fn keep_own_meta_group(&mut self, now: Timestamp, out: &mut dyn Host) {
+        if let Some((cluster, mut cx)) = self.split(now, out)
+            && cluster.leadership.set_meta_observer(false)
+        {
+            cluster.stop_observing_meta(&mut cx);
         }
     }
 }
@@ -221,6 +240,7 @@ impl ClusterState {
         };
         cx.distribute(&changes, origin);
         if origin == Origin::Recovery {
+            self.former_system_accounts.supersede(cx);
             self.orphan_sweeper.start_check(cx);
         }
     }
@@ -233,7 +253,8 @@ impl ClusterState {
     /// Refuses a store directory that was used under another [`identity`]. Must be called before
     /// anything is written beside the logs.
     pub(super) fn check_identity(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), String> {
-        identity::check_system_account(cx)?;
+        self.former_system_accounts = identity::FormerSystemAccounts::find(cx);
+        identity::check_system_account(&self.former_system_accounts, cx)?;
         self.servers.load_names(cx)?.check_server_name(cx)
     }
 
@@ -251,6 +272,9 @@ impl ClusterState {
         // In doubt, stored streams are offered to the cluster: as orphans they would be deleted.
         if cx.engine.files().exists(&cx.logs_dir().join(NAME)) != Ok(true) {
             self.orphan_sweeper.start_as_new_member(cx)?;
+        } else if !self.former_system_accounts.is_empty() {
+            // The other meta log may be the newer one.
+            orphans::begin_adoption(cx)?;
         }
         Ok(())
     }
@@ -306,6 +330,17 @@ impl ClusterState {
         self.disable(reason.to_owned(), Files::Keep, cx);
     }
 
+    /// Disables JetStream, because the other members have another cluster id.
+    pub(super) fn refuse_foreign_directory(&mut self, cx: &mut ClusterContext<'_>) {
+        let reason = "the store directory belongs to another cluster than that of the meta leader";
+        let text = format!(
+            "JetStream being DISABLED, {reason}. Check the volumes of all servers, and start this \
+             one on its own volume or on an empty one"
+        );
+        cx.out.log(Level::Error, &text);
+        self.disable(reason.to_owned(), Files::Keep, cx);
+    }
+
     /// Handles a new member of the meta group, which may take the missing replicas of streams.
     fn server_added(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
         if cx.nodes.get(peer).is_none_or(|node| node.room.is_none()) {
@@ -331,19 +366,28 @@ impl ClusterState {
 
     /// Sets whether this server extends its hub's domain, as a leafnode connection has shown.
     pub(super) fn observe_meta(&mut self, observes: bool, cx: &mut ClusterContext<'_>) {
+        if observes {
+            self.servers.forget_own_group();
+        }
         if !self.leadership.set_meta_observer(observes) {
             return;
         }
         self.servers.remember_extension(observes, cx);
 
-        if observes && foreign_cluster::is_local_group(cx) {
-            // The members give up their group together, when none of them leads it any more.
-            return self.assets.withdraw(cx.meta.id(), cx);
+        if !observes {
+            self.stop_observing_meta(cx);
+        } else if foreign_cluster::is_local_group(cx)
+            || !foreign_cluster::are_adoptable(cx.meta.assignments())
+        {
+            // The members give up their group together, when none of them leads it any more and no
+            // stream would be lost.
+            self.assets.withdraw(cx.meta.id(), cx);
+        } else {
+            self.reset_meta(cx);
         }
-        if observes {
-            return self.reset_meta(cx);
-        }
+    }
 
+    fn stop_observing_meta(&mut self, cx: &mut ClusterContext<'_>) {
         cx.out.log(Level::Info, "Turning JetStream metadata controller Observer Mode off");
         if !self.leadership.must_observe(cx.meta.id(), &self.assets, cx)
             && cx.meta.failure().is_none()
@@ -356,6 +400,7 @@ impl ClusterState {
     }
 
     fn meta_opened(&mut self, cx: &mut ClusterContext<'_>) {
+        self.servers.meta_opened(cx);
         if self.leadership.is_meta_observer() {
             cx.out.log(Level::Info, "Turning JetStream metadata controller Observer Mode on");
         }
@@ -404,6 +449,7 @@ impl ClusterState {
             cx.groups.keep_log(cx.meta.id());
         }
         cx.close_group(cx.meta.id(), NAME);
+        cx.groups.set_cluster_id(None);
     }
 
     /// Gives up this server's own meta state to join another meta group. Its streams are offered to
