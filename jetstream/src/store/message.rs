@@ -17,6 +17,24 @@ pub struct StoredMessage {
     timestamp: Timestamp,
 }
 
+/// What retention must know of a message.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MessageMetadata {
+    /// The stream sequence of the message.
+    pub sequence: StreamSequence,
+    /// When the message was stored.
+    pub timestamp: Timestamp,
+    /// The subject of the message.
+    pub subject: Bytes,
+}
+
+impl From<StoredMessage> for MessageMetadata {
+    fn from(message: StoredMessage) -> MessageMetadata {
+        let subject = message.subject_bytes();
+        MessageMetadata { sequence: message.sequence, timestamp: message.timestamp, subject }
+    }
+}
+
 /// Where the parts of a message lie in its buffer. Gaps between parts are allowed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MessageLayout {

@@ -38,7 +38,7 @@ use crate::store::age::{AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
-use crate::store::message::StoredMessage;
+use crate::store::message::{MessageMetadata, StoredMessage};
 use crate::store::read_budget::ReadMeter;
 use crate::store::source_positions::{ExportedPositions, SourcePosition, SourcePositions};
 use crate::types::{MessageTtl, SimpleState, StreamSequence, StreamState};
@@ -120,6 +120,8 @@ pub enum Lookup {
 pub enum Access<'a> {
     /// Loading the first message at or after this sequence.
     Read(StreamSequence),
+    /// [`Store::next_metadata`] from this sequence.
+    Metadata(StreamSequence),
     /// Removing this message.
     Remove(StreamSequence),
     /// Making the messages up to this sequence durable.
@@ -141,6 +143,7 @@ impl Access<'_> {
         let own = |subject: Cow<'_, [u8]>| Cow::Owned(subject.into_owned());
         match self {
             Access::Read(sequence) => Access::Read(sequence),
+            Access::Metadata(sequence) => Access::Metadata(sequence),
             Access::Remove(sequence) => Access::Remove(sequence),
             Access::Sync(sequence) => Access::Sync(sequence),
             Access::Publish { subject, bytes, last_of } => {
@@ -468,6 +471,12 @@ pub trait Store: Send {
         _allowance: &mut u64,
     ) -> StoreResult<Search> {
         self.load_next(filter, start).map(Search::Ended)
+    }
+
+    /// The metadata of the first message at or after `start`. A file store takes it from the
+    /// summary of the block, if there is one.
+    fn next_metadata(&mut self, start: StreamSequence) -> StoreResult<Option<MessageMetadata>> {
+        Ok(self.load_next(&SubjectFilter::All, start)?.found().map(MessageMetadata::from))
     }
 
     /// The sequence of the first message at or after `start`. A file store reads nothing for it.

@@ -340,3 +340,40 @@ fn a_start_reads_less_than_a_twentieth_of_a_stream() {
         }
     }
 }
+
+/// Each new leader once read all messages, to find those that no consumer needs.
+#[test]
+#[ignore = "long"]
+fn a_new_leader_reads_less_than_a_twentieth_of_a_backlog() {
+    const BYTES: u64 = 8_000_000;
+    let body = "x".repeat(7_900);
+    for retention in ["workqueue", "interest"] {
+        // The first limit chooses blocks of 32,000 bytes.
+        let mut cluster =
+            TestCluster::with_stream(json!({ "retention": retention, "max_bytes": 100_000 }));
+        cluster.edit("S", json!({ "max_bytes": -1 }));
+        for name in ["c", "d"] {
+            cluster.add_durable(name, json!({ "filter_subject": format!("s.{name}") }));
+        }
+        for _ in 0..2 {
+            cluster.send_all(&[("s.c", "", body.as_str()); 520]);
+            cluster.send("s.d", "", "x");
+        }
+        // One consumer is beyond the backlog of the other.
+        assert_eq!(cluster.fetch("d", 2).len(), 2);
+        cluster.compact_logs();
+        cluster.restart_all(false);
+
+        let next = cluster.followers("S")[0];
+        let before = cluster.disk(next).bytes_read();
+        cluster.hand_over("S", next);
+        cluster.seconds(3);
+        let read = cluster.disk(next).bytes_read() - before;
+        assert!(read < BYTES / 20, "{retention}: {read} bytes");
+
+        // The summaries also tell a review what to remove.
+        cluster.api(0, "CONSUMER.DELETE.S.d", "");
+        let left = if retention == "interest" { 1_040 } else { 1_042 };
+        assert_eq!(cluster.content("S").len(), left, "{retention}");
+    }
+}

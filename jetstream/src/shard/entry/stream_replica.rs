@@ -91,8 +91,7 @@ impl StreamEntry {
             if leads {
                 // The last leader may have stopped before it removed the messages that consumers
                 // had acknowledged.
-                let last = entry.stream.last_sequence();
-                entry.stream.request_review(StreamSequence::ZERO, last);
+                entry.stream.request_full_review();
             } else {
                 // Mirrors and sources ask the next leader for new consumers.
                 for consumer in entry.consumers.direct().clone() {
@@ -463,8 +462,9 @@ impl StreamEntry {
         if !self.can_apply() {
             return false;
         }
+        self.stream.bound_review(|| self.consumers.furthest_position());
         let next = self.stream.review_position();
-        if next.is_some_and(|next| self.awaits_prefetch(Access::Read(next), cx)) {
+        if next.is_some_and(|next| self.awaits_prefetch(Access::Metadata(next), cx)) {
             return true;
         }
 
@@ -559,6 +559,34 @@ mod tests {
             assert_eq!(work.syncs, 0, "change {number}");
             let state = watched.bench.engine.stream(id).map(|it| it.state()).expect("the stream");
             assert_eq!(state.messages, 2, "change {number}");
+        }
+    }
+
+    #[test]
+    fn a_new_leader_reviews_a_work_queue_only_as_far_as_jobs_may_be_finished() {
+        // A step looks at 250 jobs.
+        for (delivered, finished, steps) in [(1, 1_u64, 1), (300, 1, 2), (1, 600, 3)] {
+            let mut bench = Bench::new();
+            bench.create("S", r#","storage":"memory","retention":"workqueue""#);
+            bench.consumer("S", "c", "");
+            (0..900).for_each(|_| drop(bench.request("S", "x")));
+            let pull = format!(r#"{{"batch":{delivered}}}"#);
+            let jobs = bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", &pull);
+            assert_eq!(jobs.len(), delivered);
+
+            let Bench { engine, world, now, .. } = &mut bench;
+            let id = engine.hosted("$G", "S").expect("the stream");
+            let taken = engine.with_stream(id, *now, world, |entry, cx| {
+                entry.replicate_stream(cx).expect("synced");
+                entry.stream.record_finished(&[finished.into()]);
+                entry.lead_stream(true, cx);
+                let mut status = entry.stream.replica_status();
+                status.is_consistent = true;
+                status.knows_consumers = true;
+                entry.set_replica_status(status, cx);
+                (1..10).find(|_| !entry.retention_scan_step(cx) && !entry.stream.has_review())
+            });
+            assert_eq!(taken, Some(Some(steps)), "{delivered} delivered, {finished} finished");
         }
     }
 

@@ -10,7 +10,7 @@ use super::subject_index::SubjectHash;
 use super::{COST_OF_INDEX_LOOKUP, FileStore, SubjectInfo};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
-use crate::store::message::{MessageLayout, StoredMessage};
+use crate::store::message::{MessageLayout, MessageMetadata, StoredMessage};
 use crate::store::read_budget::{COST_OF_VISIT, ReadMeter};
 use crate::store::{Lookup, Search};
 use crate::types::StreamSequence;
@@ -96,6 +96,25 @@ impl FileStore {
                 Search::Paused(next) => start = next.get(),
             }
         }
+    }
+
+    /// Implements [`crate::store::Store::next_metadata`].
+    pub(super) fn find_metadata(&mut self, start: u64) -> StoreResult<Option<MessageMetadata>> {
+        self.check_open()?;
+        if let Some((seq, position)) = self.find_next(&SubjectFilter::All, start)?
+            && self.maintenance.summaries.has(self.blocks[position].index)
+        {
+            self.check_not_lost(start, seq)?;
+            self.load_outlines(position)?;
+            if let Some(outline) = self.blocks.get(position).and_then(|block| block.listed(seq)) {
+                return Ok(Some(MessageMetadata {
+                    sequence: seq.into(),
+                    timestamp: Timestamp::from_nanos(outline.timestamp),
+                    subject: Bytes::copy_from_slice(outline.subject),
+                }));
+            }
+        }
+        Ok(self.next_message(&SubjectFilter::All, start)?.found().map(MessageMetadata::from))
     }
 
     /// Implements [`crate::store::Store::search_next`].

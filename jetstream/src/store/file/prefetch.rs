@@ -13,6 +13,7 @@ impl FileStore {
     pub(super) fn load_for(&mut self, access: &Access<'_>) -> StoreResult<()> {
         match access {
             Access::Read(seq) => self.next_message(&SubjectFilter::All, seq.get()).map(drop),
+            Access::Metadata(seq) => self.find_metadata(seq.get()).map(drop),
             Access::Remove(seq) => self.load_for_request(seq.get()),
             Access::Sync(seq) if seq.get() <= self.syncs.durable() => Ok(()),
             Access::Sync(_) => {

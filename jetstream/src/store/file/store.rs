@@ -16,7 +16,7 @@ use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::limits::{Limits, raises_any};
-use crate::store::message::StoredMessage;
+use crate::store::message::{MessageMetadata, StoredMessage};
 use crate::store::read_budget::{ALLOWANCE, ReadMeter};
 use crate::store::source_positions::{ExportedPositions, SourcePosition, SourcePositions};
 use crate::store::{
@@ -153,6 +153,10 @@ impl Store for FileStore {
         allowance: &mut u64,
     ) -> StoreResult<Search> {
         self.search_message(filter, start.get(), allowance)
+    }
+
+    fn next_metadata(&mut self, start: StreamSequence) -> StoreResult<Option<MessageMetadata>> {
+        self.find_metadata(start.get())
     }
 
     fn next_sequence_from(&mut self, start: StreamSequence) -> Option<StreamSequence> {

@@ -3,12 +3,11 @@
 //! The leader usually proposes a removal as soon as it applies an acknowledgement. It cannot when
 //! the message is not applied here yet or a consumer is not running here yet, and an earlier leader
 //! may have ended before it did. Such sequences are noted as one range, which a review works
-//! through in parts.
+//! through in parts. It needs no payloads, so it reads the summaries of blocks.
 
 use crate::config::RetentionPolicy;
-use crate::store::filter::SubjectFilter;
+use crate::store::Store;
 use crate::store::read_budget::{ALLOWANCE, quickly};
-use crate::store::{Lookup, Store};
 use crate::stream::Stream;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -22,6 +21,8 @@ const MAX_SCANNED_PER_TURN: usize = 250;
 const GRACE: Duration = Duration::from_secs(5);
 /// The most [`FinishedJobs`]; beyond that the oldest are forgotten.
 const MAX_FINISHED_JOBS: usize = 16_384;
+/// Ends the range of a review until [`Stream::bound_review`] has found its end.
+const OPEN_END: StreamSequence = StreamSequence::MAX;
 
 /// The consumers' interest in one message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -104,6 +105,30 @@ impl Stream {
         }
     }
 
+    /// Requests a review of all messages that a former leader may have failed to remove.
+    pub(crate) fn request_full_review(&mut self) {
+        // In a work queue that depends on its consumers, which may not run here yet.
+        let is_queue = self.config.retention == RetentionPolicy::WorkQueue;
+        let last = if is_queue { OPEN_END } else { self.last_sequence };
+        self.request_review(StreamSequence::ZERO, last);
+    }
+
+    /// Ends the full review of a work queue, once it can begin, at the last job that may be finished.
+    /// `furthest` returns the position of the furthest consumer. Later acknowledgements cause
+    /// their own removals.
+    pub(crate) fn bound_review(&mut self, furthest: impl FnOnce() -> StreamSequence) {
+        if self.config.retention == RetentionPolicy::WorkQueue
+            && self.has_review()
+            && let Some(replica) = &mut self.replica
+            && let Some((_, last)) = &mut replica.review
+            && *last == OPEN_END
+        {
+            // The consumer of a finished job may have been reset or deleted since.
+            let finished = replica.finished_jobs.0.last().copied().unwrap_or_default();
+            *last = furthest().max(finished);
+        }
+    }
+
     /// Whether [`Stream::retention_scan_step`] has something to look at now.
     pub fn has_review(&self) -> bool {
         self.replica.as_ref().is_some_and(|replica| {
@@ -153,14 +178,14 @@ impl Stream {
                 break;
             }
             let start = next.max(StreamSequence::new(1));
-            let load = |store: &mut dyn Store| store.load_next(&SubjectFilter::All, start);
+            let load = |store: &mut dyn Store| store.next_metadata(start);
             // The driver prefetches only the first message of a part.
             let found = match round {
                 0 => Some(load(&mut *self.store)),
                 _ => quickly(&mut *self.store, &mut allowance, load),
             };
             let Some(found) = found else { break };
-            let Ok(Lookup::Found(message)) = found else {
+            let Ok(Some(message)) = found else {
                 // After a read error, the next review starts at the same sequence.
                 if found.is_ok() {
                     next = next.max(self.last_sequence.next());
@@ -169,14 +194,15 @@ impl Stream {
                 break;
             };
 
-            next = message.sequence();
+            next = message.sequence;
             if next > last {
                 break;
             }
-            let Demand { is_taken, is_needed, is_finished, cost } = demand(next, message.subject());
+            let Demand { is_taken, is_needed, is_finished, cost } =
+                demand(next, &message.subject[..]);
             spent += cost;
             // Jobs and restored messages stay while no consumer takes them yet.
-            let is_restored = keeps_restored && self.is_from_backup(message.timestamp());
+            let is_restored = keeps_restored && self.is_from_backup(message.timestamp);
             let is_unwanted = is_interest && !is_taken && !is_restored;
             let is_consumed = if is_interest {
                 // Before any acknowledgement, a consumer has only skipped a restored message.
@@ -187,7 +213,7 @@ impl Stream {
             if leads && !is_needed && (is_unwanted || is_consumed) {
                 self.propose_removal(next);
             } else if !leads && is_unwanted {
-                if now.saturating_since(message.timestamp()) < GRACE {
+                if now.saturating_since(message.timestamp) < GRACE {
                     goes_on = false;
                     break;
                 }

@@ -4,6 +4,7 @@ use super::*;
 use crate::config::StreamSource;
 use crate::disk::Fault;
 use crate::store::Access;
+use crate::store::message::MessageMetadata;
 
 const MESSAGES: u64 = 300;
 const PAYLOAD_BYTES: u64 = 4_000;
@@ -166,6 +167,32 @@ fn a_queue_with_scattered_acknowledgements_and_what_follows_its_start() {
         let now = rig.time();
         let read = rig.bytes_read_by(|rig| rig.store().truncate(seq(299), now).unwrap());
         assert!(read < 4 * BLOCK_BYTES, "{read} bytes");
+    };
+    Rig::each(BLOCK_BYTES, |_| {}, check);
+}
+
+#[test]
+fn the_metadata_of_all_messages() {
+    let check = |rig: &mut Rig| {
+        fill(rig, 2, plain);
+        for number in (1..=MESSAGES).step_by(3) {
+            assert!(rig.remove(number));
+        }
+        let expected = Vec::from_iter((1..=MESSAGES + 1).map(|start| {
+            let next = rig.store().load_next(&filter(">"), seq(start)).unwrap();
+            (seq(start), next.found().map(MessageMetadata::from))
+        }));
+        restart(rig);
+        rig.tick_after(11.0);
+
+        let read = rig.bytes_read_by(|rig| {
+            for (start, metadata) in &expected {
+                rig.store().prefetch(&Access::Metadata(*start));
+                assert!(rig.store().is_cached(&Access::Metadata(*start)));
+                assert_eq!(&rig.store().next_metadata(*start).unwrap(), metadata);
+            }
+        });
+        assert!(read < TWENTIETH, "{read} bytes");
     };
     Rig::each(BLOCK_BYTES, |_| {}, check);
 }
