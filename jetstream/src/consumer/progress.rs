@@ -148,13 +148,15 @@ impl Progress {
     /// Lowers a new floor to below the deliveries that stay pending. A redelivery has a higher
     /// consumer sequence than they have, and their acknowledgements would count as repeated.
     pub(super) fn below_pending(&self, floor: SequencePair) -> SequencePair {
-        match self.pending.range(floor.stream.next()..).next() {
-            // The store and the replicas ignore a floor that does not rise.
-            Some((_, next)) if next.sequence > self.floor.consumer.next() => {
-                SequencePair { consumer: floor.consumer.min(next.sequence.previous()), ..floor }
-            }
-            _ => floor,
-        }
+        let Some((_, next)) = self.pending.range(floor.stream.next()..).next() else {
+            return floor;
+        };
+        // The Go server shows the first delivery of the acknowledged message.
+        let first = self.pending.get(&floor.stream).map(|own| own.sequence);
+        let bounds = first.into_iter().chain([next.sequence.previous()]);
+        // The store and the replicas ignore a floor that does not rise.
+        let rising = bounds.filter(|bound| *bound > self.floor.consumer);
+        SequencePair { consumer: rising.fold(floor.consumer, Ord::min), ..floor }
     }
 
     /// Acknowledges everything up to a delivery.

@@ -73,6 +73,21 @@ fn acknowledging_all_by_a_redelivery_leaves_later_messages_answerable() {
 }
 
 #[test]
+fn acknowledging_all_by_a_redelivery_counts_the_first_delivery_while_more_is_pending() {
+    let mut fixture = Fixture::new(push(|config| config.ack_policy = AckPolicy::All));
+    fixture.publish_many(1);
+    let first = fixture.take_got().remove(0);
+    fixture.respond(&first, "-NAK");
+    let again = fixture.take_got().remove(0);
+    fixture.publish_many(1);
+    fixture.respond(&again, "+ACK");
+    assert_eq!(fixture.positions().1, (1, 1));
+
+    fixture.ack(2);
+    assert_eq!(fixture.positions().1, (3, 2));
+}
+
+#[test]
 fn second_acknowledgement_is_confirmed_and_changes_nothing() {
     let mut fixture = explicit();
     fixture.publish_many(2);
