@@ -2,7 +2,7 @@
 
 use super::Mismatch;
 use crate::mode::Mode;
-use crate::programs::{Action, Step};
+use crate::programs::{Action, Step, User};
 use serde_json::Value;
 
 /// A step, and what both sides show after it.
@@ -140,7 +140,7 @@ impl Context<'_> {
     }
 
     /// Returns whether every consumer has as much left to do on both sides.
-    pub(super) fn has_same_backlogs(&self) -> bool {
+    fn has_same_backlogs(&self) -> bool {
         let counts = ["num_pending", "num_ack_pending", "num_redelivered"];
         let mut states = self.right["state"].as_object().into_iter().flatten();
         states
@@ -187,10 +187,82 @@ impl Context<'_> {
         lists.flatten().any(|advisory| advisory["stream_seq"].as_u64() >= first)
     }
 
-    /// Returns the configurations that the left side has replied with for a stream or consumer.
-    pub(super) fn configs(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<&Value> {
-        let observations = self.history.iter().chain([self.left]);
-        let configs = observations.map(|it| &it["reply"][0]["body"]["config"]);
+    /// Returns whether the left side keeps messages of `A` that no consumer needs, and the right side
+    /// has removed them. The elections of the last step can do that too.
+    pub(super) fn keeps_unneeded(&self, at: &Mismatch) -> bool {
+        if self.is("read all") {
+            let stream = &self.right["reply"][0]["body"][0]["A"];
+            let [first, later] =
+                ["messages", "follower"].map(|it| stream[it].as_array().map(Vec::len));
+            return at.path == "reply/0/body/0/A/follower" && at.left.is_none() && later < first;
+        }
+        at.path == "state/A/state/messages" && at.is_left_ahead() && self.has_same_backlogs()
+    }
+
+    /// Returns the configuration of a consumer such as `A.C`, or null.
+    pub(super) fn consumer_config(&self, consumer: &str) -> &Value {
+        self.configs(|name| consumer.strip_prefix("A.") == Some(name)).pop().unwrap_or(&Value::Null)
+    }
+
+    /// Returns the steps after the one in which a consumer first had a message past `max_deliver`.
+    pub(super) fn steps_after_exhaustion(&self, consumer: &str) -> Vec<&Step> {
+        let subject = format!("ADVISORY.CONSUMER.MAX_DELIVERIES.{consumer}");
+        let index = self.history.iter().position(|it| {
+            let state = &it["state"][consumer];
+            it["events"][&subject].is_array()
+                || state["num_redelivered"].as_u64() > state["num_ack_pending"].as_u64()
+        });
+        index.map_or_else(Vec::new, |index| self.steps().skip(index + 1).collect())
+    }
+
+    /// Returns the steps at whose start a `last_per_subject` consumer had not passed its initial
+    /// messages, each with what the left side showed before it.
+    fn initial_steps(&self, consumer: &str) -> Vec<(&Step, &Value)> {
+        let absent = self.history.iter().rposition(|it| it["state"][consumer].is_null());
+        let is_wanted = self.consumer_config(consumer)["deliver_policy"] == "last_per_subject";
+        let Some(absent) = absent.filter(|_| is_wanted) else { return Vec::new() };
+
+        let end = self.history[absent]["state"]["A"]["state"]["last_seq"].as_u64();
+        let position = |it: &Value| it["state"][consumer]["delivered"]["stream_seq"].as_u64();
+        let steps = self.steps().skip(1).zip(self.history).skip(absent + 1);
+        steps.filter(|(_, before)| position(before) < end).collect()
+    }
+
+    /// Returns whether a consumer was loaded again amid the initial messages of `last_per_subject`.
+    pub(super) fn has_reloaded_initial(&self, consumer: &str) -> bool {
+        self.initial_steps(consumer).iter().any(|(step, _)| step.reloads())
+    }
+
+    /// Returns whether the step changes a consumer amid the initial messages of `last_per_subject`.
+    pub(super) fn passes_initial(&self, consumer: &str) -> bool {
+        self.initial_steps(consumer).last().is_some_and(|&(step, before)| {
+            std::ptr::eq(step, self.step)
+                && before["state"][consumer] != self.left["state"][consumer]
+        })
+    }
+
+    /// Returns whether a step with this call has lost a consumer, and `A` still had messages from
+    /// then when this step began.
+    pub(super) fn has_backlog_of_lost(&self, consumer: &str, call: &str) -> bool {
+        let [first, ..] = self.stream_numbers("A", "first_seq");
+        self.observed_steps().skip(1).zip(self.history).any(|((step, after), before)| {
+            step.call() == call
+                && before["state"][consumer].is_object()
+                && after["state"][consumer].is_null()
+                && first <= after["state"]["A"]["state"]["last_seq"].as_u64()
+        })
+    }
+
+    /// Returns the steps so far, each with what the left side showed after it.
+    fn observed_steps(&self) -> impl Iterator<Item = (&Step, &Value)> {
+        self.steps().zip(self.history.iter().chain([self.left]))
+    }
+
+    /// Returns the configurations that the left side has replied with for a stream or consumer of
+    /// the owner. The neighbour has others of the same names.
+    fn configs(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<&Value> {
+        let own = self.observed_steps().filter(|(step, _)| step.by != User::Neighbour);
+        let configs = own.map(|(_, it)| &it["reply"][0]["body"]["config"]);
         configs.filter(|config| config["name"].as_str().is_some_and(&is_wanted)).collect()
     }
 }

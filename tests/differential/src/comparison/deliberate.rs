@@ -3,7 +3,7 @@
 
 use super::{Context, Mismatch};
 use crate::mode::Mode;
-use crate::programs::{Step, User};
+use crate::programs::{Action, Step, User};
 use serde_json::Value;
 
 /// A documented difference, and how to recognise it.
@@ -28,6 +28,8 @@ pub enum Effect {
 
 const WITH_GO: &[Mode] = &[Mode::Go, Mode::GoCluster];
 const ALL: &[Mode] = &[Mode::Go, Mode::GoCluster, Mode::Replicas, Mode::Storage];
+/// The consumers that get messages.
+const CONSUMERS: [&str; 3] = ["A.C", "A.D", "A.P"];
 
 const TABLE: &[Deliberate] = &[
     Deliberate {
@@ -547,32 +549,45 @@ const TABLE: &[Deliberate] = &[
     Deliberate {
         sentence: "A work queue keeps the jobs that their consumer has skipped",
         effect: Effect::Diverges,
-        modes: &[Mode::GoCluster],
+        modes: WITH_GO,
         applies: |cx, at| {
             let has_new_filters = ["C", "D", "P"].iter().any(|name| {
                 cx.has_updated(name, "filter_subject") || cx.has_updated(name, "filter_subjects")
             });
             let was_reset = cx.steps().any(|step| step.call() == "CONSUMER.RESET");
-            let reviews =
-                cx.is("CONSUMER.RESET") || cx.is("STREAM.LEADER.STEPDOWN") || cx.step.reloads();
-            at.path == "state/A/state/messages"
-                && at.is_left_ahead()
+            let elects = cx.is("STREAM.LEADER.STEPDOWN") || cx.is("read all") || cx.step.reloads();
+            cx.keeps_unneeded(at)
                 && cx.stream_config("A")["retention"] == "workqueue"
-                && reviews
+                && (cx.is("backup") || (cx.mode.is_clustered() && elects))
                 && (was_reset || has_new_filters)
-                && cx.has_same_backlogs()
         },
     },
     Deliberate {
-        sentence: "a late acknowledgement covers the messages past `max_deliver` up to it",
+        sentence: "an acknowledgement covers the messages past `max_deliver` up to it",
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            at.has("num_redelivered")
-                && !at.is_left_ahead()
-                && cx.previous(at) != at.left.as_ref()
-                && cx.config(at)["ack_policy"] == "all"
-                && cx.config(at)["max_deliver"].as_i64() > Some(0)
+            CONSUMERS.into_iter().any(|consumer| {
+                let config = cx.consumer_config(consumer);
+                // With a single delivery `num_redelivered` is 0, so only a later step may show it.
+                let was_hidden = config["max_deliver"] == 1
+                    || (cx.creates_consumer()
+                        && cx.has_changed(at, |old, _| old["max_deliver"] == 1));
+                let is_count =
+                    at.path == format!("state/{consumer}/num_redelivered") && !at.is_left_ahead();
+                let is_time = at.path == format!("state/{consumer}/ack_floor/last_active")
+                    && at.right.is_none();
+                let is_removal =
+                    cx.lacks_only_unneeded(at) && cx.stream_config("A")["retention"] != "limits";
+                let shows = if cx.is("ack") {
+                    is_count || is_removal || is_time
+                } else {
+                    was_hidden && (is_count || is_removal)
+                };
+                shows
+                    && config["ack_policy"] == "all"
+                    && cx.steps_after_exhaustion(consumer).iter().any(|step| step.call() == "ack")
+            })
         },
     },
     Deliberate {
@@ -580,30 +595,72 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            let leaves_out = |config: &Value| {
-                config["deliver_policy"] == "last_per_subject"
-                    || (cx.creates_consumer() && config["max_deliver"].as_i64() > Some(0))
-            };
+            let leaves_exhausted = matches!(&cx.step.action, Action::Consumer { on, .. }
+                if !cx.steps_after_exhaustion(on).is_empty());
             cx.lacks_only_unneeded(at)
                 && cx.stream_config("A")["retention"] == "interest"
-                && cx.configs(|_| true).into_iter().any(leaves_out)
+                && (leaves_exhausted || CONSUMERS.into_iter().any(|it| cx.passes_initial(it)))
         },
     },
     Deliberate {
-        sentence: "an interest stream waits for its durables with `mem_storage`",
+        sentence: "An unreplicated consumer releases them after its last initial message",
+        effect: Effect::Diverges,
+        modes: &[Mode::Replicas],
+        applies: |cx, at| {
+            let is_midway = |consumer: &str| {
+                cx.passes_initial(consumer)
+                    && cx.left["state"][consumer]["num_pending"].as_u64() > Some(0)
+            };
+            cx.keeps_unneeded(at)
+                && cx.stream_config("A")["retention"] == "interest"
+                && CONSUMERS.into_iter().any(is_midway)
+        },
+    },
+    Deliberate {
+        sentence: "an interest stream keeps the backlog of its consumers with `mem_storage`",
         effect: Effect::Diverges,
         modes: &[Mode::Go],
         applies: |cx, at| {
-            at.path == "state/A/state/messages"
-                && at.is_left_ahead()
+            let is_awaited = |consumer: &str| {
+                cx.has_backlog_of_lost(consumer, "restart")
+                    && (cx.step.reloads() || cx.left["state"][consumer].is_null())
+            };
+            cx.keeps_unneeded(at)
                 && cx.stream_config("A")["retention"] == "interest"
-                && cx.steps().any(|step| step.reloads())
-                && cx.configs(|_| true).iter().any(|config| config["mem_storage"] == true)
+                && cx.steps().any(|step| step.sends("mem_storage"))
+                && CONSUMERS.into_iter().any(is_awaited)
+        },
+    },
+    Deliberate {
+        sentence: "restored without its consumers keeps the messages that a new one skips",
+        effect: Effect::Diverges,
+        modes: &[Mode::Go, Mode::GoCluster, Mode::Replicas],
+        applies: |cx, at| {
+            cx.keeps_unneeded(at)
+                && cx.stream_config("A")["retention"] == "interest"
+                && (cx.step.reloads() || (cx.mode.is_clustered() && !cx.is("ack")))
+                && CONSUMERS.into_iter().any(|it| cx.has_backlog_of_lost(it, "backup"))
+        },
+    },
+    Deliberate {
+        sentence: "refuses a delete marker, the message expires without one",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let config = cx.stream_config("A");
+            let ttl = cx.step.fields().and_then(|it| it.get("Nats-TTL")?.as_str());
+            let [_, ours, theirs] = cx.stream_numbers("A", "last_seq");
+            ttl == Some("1s")
+                && at.path == "state/A/state/messages"
+                && at.excess() == Some(-1)
+                && ours == theirs
+                && config["subject_delete_marker_ttl"].as_i64() > Some(0)
+                && (config["max_msg_size"].as_i64() > Some(0) || config["discard"] == "new")
         },
     },
     Deliberate {
         sentence: "A source's `seq` includes messages that an interest stream drops",
-        effect: Effect::Shows,
+        effect: Effect::Lasts,
         modes: WITH_GO,
         applies: |cx, at| {
             at.has("/sources/")
@@ -936,7 +993,7 @@ const TABLE: &[Deliberate] = &[
             let is_further = at.has("delivered/stream_seq") && at.is_left_ahead();
             let has_fewer =
                 (at.has("delivered/consumer_seq") || at.has("num_pending")) && !at.is_left_ahead();
-            (is_further || has_fewer) && cx.is_last_per_subject(at) && cx.steps().any(Step::reloads)
+            (is_further || has_fewer) && !at.has("follower") && cx.has_reloaded_initial(at.asset())
         },
     },
 ];

@@ -3,6 +3,8 @@
 mod context;
 mod deliberate;
 mod normalise;
+#[cfg(test)]
+mod rule_tests;
 
 pub use context::Context;
 pub use normalise::Normaliser;

@@ -1,0 +1,147 @@
+//! A deliberate difference is recognised after its cause, and not otherwise.
+
+use super::{Context, Verdict, judge};
+use crate::mode::Mode;
+use crate::programs::Step;
+use serde_json::{Value, json};
+
+/// Steps, with what the left side showed after each.
+#[derive(Clone, Default)]
+struct History {
+    steps: Vec<Step>,
+    seen: Vec<Value>,
+}
+
+impl History {
+    /// Begins with the stream `A`, which has four messages, and a consumer.
+    fn new(stream: Value, consumer: Value) -> History {
+        let state = json!({"state": {"messages": 4, "first_seq": 1, "last_seq": 4}});
+        History::default().create("A", stream, state).create("A.C", consumer, position(0))
+    }
+
+    fn create(self, asset: &str, mut config: Value, state: Value) -> History {
+        config["name"] = json!(asset.trim_start_matches("A."));
+        let reply = json!([{"body": {"config": config}}]);
+        self.then(api("CREATE")).with("reply", reply).with(&format!("state/{asset}"), state)
+    }
+
+    /// Adds a step that leaves the state as it is.
+    fn then(mut self, step: Value) -> History {
+        let state = self.seen.last().map(|it| it["state"].clone());
+        self.steps.push(serde_json::from_value(step).expect("a step"));
+        self.seen.push(json!({"state": state}));
+        self
+    }
+
+    /// Changes what the last step showed.
+    fn with(mut self, path: &str, value: Value) -> History {
+        let last = self.seen.last_mut().expect("a step");
+        *path.split('/').fold(last, |place, name| &mut place[name]) = value;
+        self
+    }
+
+    /// Returns whether the right side may show this number after the last step.
+    fn allows(&self, mode: Mode, path: &str, number: u64) -> bool {
+        let other = self.clone().with(path, json!(number));
+        let right = other.seen.last().expect("a step");
+        let (step, earlier) = self.steps.split_last().expect("a step");
+        let (left, history) = self.seen.split_last().expect("a step");
+        let context = Context { mode, step, left, right, earlier, history };
+        judge(&context, &Verdict::default()).difference.is_none()
+    }
+}
+
+const MESSAGES: &str = "state/A/state/messages";
+
+fn api(call: &str) -> Value {
+    json!({"api": {"call": call, "on": "A", "body": {}}})
+}
+
+fn ack() -> Value {
+    json!({"ack": {"back": 0, "body": ""}})
+}
+
+fn backup() -> Value {
+    json!({"backup": {"on": "A", "body": {}}})
+}
+
+fn restart() -> Value {
+    json!({"restart": null})
+}
+
+fn interest() -> Value {
+    json!({"retention": "interest"})
+}
+
+fn position(sequence: u64) -> Value {
+    json!({"delivered": {"stream_seq": sequence}, "num_pending": 4 - sequence})
+}
+
+#[test]
+fn the_neighbours_stream_is_not_taken_for_the_owners() {
+    let state = json!({"state": {"consumer_count": 0}, "sources": {"0": {"seq": 9}}});
+    for (by, is_allowed) in [("Neighbour", true), ("Owner", false)] {
+        let history = History::default()
+            .create("M", interest(), state.clone())
+            .then(json!({"stream": {"call": "STREAM.CREATE", "on": "M", "config": {}}, "by": by}))
+            .with("reply", json!([{"body": {"config": {"name": "M", "retention": "limits"}}}]));
+        assert_eq!(history.allows(Mode::Go, "state/M/sources/0/seq", 8), is_allowed);
+    }
+}
+
+#[test]
+fn a_single_go_server_removes_skipped_jobs_only_at_a_restore() {
+    let queue = History::new(json!({"retention": "workqueue"}), json!({}));
+    let reset = || queue.clone().then(api("CONSUMER.RESET"));
+    assert!(reset().then(backup()).allows(Mode::Go, MESSAGES, 2));
+    assert!(reset().then(restart()).allows(Mode::GoCluster, MESSAGES, 2));
+    assert!(!reset().then(restart()).allows(Mode::Go, MESSAGES, 2));
+    assert!(!reset().then(backup()).allows(Mode::Go, MESSAGES, 5));
+    assert!(!queue.then(backup()).allows(Mode::Go, MESSAGES, 2));
+}
+
+#[test]
+fn exhausted_messages_go_only_after_an_acknowledgement() {
+    let fresh = History::new(interest(), json!({"ack_policy": "all", "max_deliver": 1}));
+    let exhausted = fresh.clone().with("events/ADVISORY.CONSUMER.MAX_DELIVERIES.A.C", json!([{}]));
+    assert!(exhausted.clone().then(ack()).allows(Mode::Go, MESSAGES, 5));
+    assert!(!exhausted.then(restart()).allows(Mode::Go, MESSAGES, 5));
+    assert!(!fresh.then(ack()).allows(Mode::Go, MESSAGES, 5));
+}
+
+#[test]
+fn last_per_subject_differs_only_amid_its_initial_messages() {
+    let fresh = History::new(interest(), json!({"deliver_policy": "last_per_subject"}));
+    let pull =
+        |last| fresh.clone().then(api("CONSUMER.MSG.NEXT")).with("state/A.C", position(last));
+    assert!(pull(4).allows(Mode::Go, MESSAGES, 5));
+    assert!(!pull(4).then(ack()).allows(Mode::Go, MESSAGES, 5));
+    assert!(pull(3).allows(Mode::Replicas, MESSAGES, 3));
+    assert!(!pull(4).allows(Mode::Replicas, MESSAGES, 3));
+    assert!(pull(3).then(restart()).allows(Mode::Go, "state/A.C/num_pending", 2));
+    assert!(!pull(4).then(restart()).allows(Mode::Go, "state/A.C/num_pending", 2));
+}
+
+#[test]
+fn a_backlog_stays_only_for_a_consumer_that_was_lost() {
+    let body = json!({"mem_storage": true});
+    let in_memory = json!({"api": {"call": "CREATE", "on": "A.C", "body": body}});
+    for step in [restart(), backup()] {
+        let kept = History::new(interest(), json!({})).then(in_memory.clone()).then(step);
+        let lost = kept.clone().with("state/A.C", Value::Null);
+        let drained = lost.clone().then(ack()).with("state/A/state/first_seq", json!(5));
+        let allowed =
+            [kept, lost, drained].map(|it| it.then(restart()).allows(Mode::Go, MESSAGES, 3));
+        assert_eq!(allowed, [false, true, false]);
+    }
+}
+
+#[test]
+fn a_message_expires_without_its_marker_only_at_a_limit() {
+    for (size, is_allowed) in [(40, true), (-1, false)] {
+        let config = json!({"subject_delete_marker_ttl": 1, "max_msg_size": size});
+        let publish = json!({"subject": "a.x", "payload": "", "headers": {"Nats-TTL": "1s"}});
+        let history = History::new(config, json!({})).then(json!({"publish": publish}));
+        assert_eq!(history.allows(Mode::Go, MESSAGES, 5), is_allowed);
+    }
+}
