@@ -66,7 +66,7 @@ pub enum ConsumerEffect {
     },
     /// Propose this operation to the RAFT group. Later effects wait until it is committed.
     Propose(ConsumerOp),
-    /// Keep this pull request until the consumer has a leader and its client can be reached.
+    /// Keep this pull request until the consumer has another leader. Only emitted in a cluster.
     PassOn(Box<Unserved>),
     /// The inactive threshold has passed: delete the consumer.
     Delete,

@@ -43,6 +43,7 @@ mod findings;
 mod flow_control;
 mod inactivity;
 mod lifetime;
+mod lost_pulls;
 mod num_pending;
 mod pacing;
 mod pending;
@@ -255,6 +256,7 @@ struct Pull {
     /// When waiting requests were last checked for expiry.
     last_checked: Timestamp,
     pin: Option<Box<priority::Pin>>,
+    lost: Option<Box<lost_pulls::LostPulls>>,
 }
 
 impl Consumer {
@@ -273,7 +275,13 @@ impl Consumer {
             let max = usize::try_from(config.max_waiting).unwrap_or(0);
             let ranked = config.priority_policy == PriorityPolicy::Prioritized;
             let waiting = WaitingQueue::new(max, ranked);
-            Mode::Pull(Pull { waiting, last_used: turn.now, last_checked: turn.now, pin: None })
+            Mode::Pull(Pull {
+                waiting,
+                last_used: turn.now,
+                last_checked: turn.now,
+                pin: None,
+                lost: None,
+            })
         };
 
         let mut consumer = Consumer {
@@ -459,8 +467,12 @@ impl Consumer {
             return None;
         }
         let of_mode = match &self.mode {
-            Mode::Push(push) => [push.heartbeat, None],
-            Mode::Pull(pull) => [pull.next_check(), pull.pin.as_ref().and_then(|pin| pin.deadline)],
+            Mode::Push(push) => [push.heartbeat, None, None],
+            Mode::Pull(pull) => [
+                pull.next_check(),
+                pull.lost_deadline(),
+                pull.pin.as_ref().and_then(|pin| pin.deadline),
+            ],
         };
         [
             self.pending_deadline,
@@ -512,6 +524,9 @@ impl Consumer {
             Mode::Pull(pull) => {
                 let pin = pull.pin.as_ref().and_then(|pin| pin.deadline);
                 let waiting = pull.next_check();
+                if is_due(pull.lost_deadline()) {
+                    self.check_lost(turn);
+                }
                 if is_due(pin) {
                     self.pin_timed_out(now);
                 }

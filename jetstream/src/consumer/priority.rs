@@ -2,7 +2,6 @@
 
 use super::advisory::Event;
 use super::delivery::{PIN_ID, Stall};
-use super::pull::without_interest;
 use super::pull_request::PriorityRequest;
 use super::wait_queue::Served;
 use super::{Consumer, ConsumerOp, Mode, Turn};
@@ -77,7 +76,7 @@ impl Consumer {
                     let request = pull.waiting.remove_front().ok_or(Stall::Idle)?;
                     match status {
                         Some(status) => self.end_request(&request, status),
-                        None => self.effects.extend(without_interest(&request)),
+                        None => pull.record_lost(&request.open_pull(), turn.now),
                     }
                 }
             }

@@ -3,8 +3,11 @@
 use super::delivery::PIN_ID;
 use super::pull_request::PullRequest;
 use super::subjects::next_subscription;
+use super::unserved::LOST_PULL;
 use super::wait_queue::{Served, WaitingRequest};
-use super::{Consumer, ConsumerEffect, Mode, MovingPulls, Pull, ReplyInterest, Turn, Unserved};
+use super::{
+    Consumer, ConsumerEffect, Mode, MovingPulls, Pull, ReplyInterest, Turn, Unserved, Wanted,
+};
 use crate::config::PriorityPolicy;
 use crate::duration;
 use crate::headers;
@@ -20,7 +23,7 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
 
 /// So many waiting requests are visited whenever a client asks: the default `max_waiting`.
-const MAX_ALWAYS_CHECKED: usize = 512;
+pub(super) const MAX_ALWAYS_CHECKED: usize = 512;
 /// The highest rank number of a request.
 const MAX_PRIORITY: i64 = 9;
 
@@ -75,6 +78,13 @@ impl Consumer {
 
         let request =
             PullRequest::parse(body).map_err(|error| format!("400 Bad Request - {error}"))?;
+        let Some(pull) = self.as_pull() else { return Ok(()) };
+        if headers::has_value(header, LOST_PULL) {
+            pull.record_reported(reply, request.wanted(), turn.now);
+            return Ok(());
+        }
+        pull.forget_lost(reply);
+
         self.check_request(&request)?;
         self.check_group(&request, header, turn.now)?;
         self.make_room(turn);
@@ -233,7 +243,7 @@ impl Consumer {
             let has_interest = interest.has_interest(&request.reply);
             if !has_interest {
                 // Also if it ends below, because that status is lost.
-                dropped.extend(without_interest(request));
+                dropped.push(request.open_pull());
             }
             if request.has_expired(now) {
                 send(request, ended(request, "408 Request Timeout"));
@@ -254,21 +264,23 @@ impl Consumer {
             }
             true
         });
-        self.effects.extend(dropped);
+        dropped.iter().for_each(|request| pull.record_lost(request, now));
         pull.waiting.wanted()
     }
 
     /// Drops the requests with this reply subject, which reaches nobody.
-    pub(super) fn drop_requests(&mut self, reply: &[u8], interest: &dyn ReplyInterest) {
+    pub(super) fn drop_requests(&mut self, reply: &[u8], turn: &Turn<'_>) {
         let Mode::Pull(pull) = &mut self.mode else { return };
+        let mut dropped = Vec::new();
         pull.waiting.retain(|request| {
             let stays = request.reply != reply;
             // A subscriber that may not get the message would ask for it without end.
-            if !stays && !interest.has_interest(reply) {
-                self.effects.extend(without_interest(request));
+            if !stays && !turn.interest.has_interest(reply) {
+                dropped.push(request.open_pull());
             }
             stays
         });
+        dropped.iter().for_each(|request| pull.record_lost(request, turn.now));
     }
 
     /// Tells the client how a request ended, and what was left of it.
@@ -342,7 +354,7 @@ impl Consumer {
 
     /// Gives up the waiting requests. Their clients are told to ask the next leader.
     pub(super) fn interrupt_requests(&mut self) {
-        let requests = self.waiting_requests();
+        let requests = self.with_lost_requests(self.waiting_requests());
         let Mode::Pull(pull) = &mut self.mode else { return };
         pull.waiting.retain(|_| false);
         for request in requests {
@@ -361,11 +373,10 @@ impl Consumer {
     }
 }
 
-/// What follows when a request is dropped for lack of interest. Only a link may be down, and a
-/// client that has asked for heartbeats counts on its request until it misses them.
-pub(super) fn without_interest(request: &WaitingRequest) -> Option<ConsumerEffect> {
-    let interrupted = || Box::new(Unserved::interrupted_pull(request.open_pull()));
-    (!request.heartbeat.is_zero()).then(interrupted).map(ConsumerEffect::PassOn)
+/// The statuses that make the client of a request with heartbeats pull again. nats.go does after the
+/// first. nats.js only takes the counts from that one, and pulls after the second.
+pub(super) fn interruption(Wanted { messages, bytes }: Wanted) -> [String; 2] {
+    [counts("409 Leadership Change", messages, bytes), counts("408 Request Timeout", 0, 0)]
 }
 
 fn status(subject: Bytes, header: String) -> ConsumerEffect {

@@ -1,5 +1,6 @@
 //! Parsing of pull requests.
 
+use super::Wanted;
 use crate::util::time::Timestamp;
 use parser::compat::json_read;
 use parser::compat::json_read::{INT, Kind, Value};
@@ -145,6 +146,11 @@ impl PullRequest {
             "priority": priority.priority,
         });
         body.to_string()
+    }
+
+    /// The messages and bytes that it asks for.
+    pub(super) fn wanted(&self) -> Wanted {
+        Wanted { messages: self.batch, bytes: self.max_bytes.max(0) }
     }
 
     /// When it ends, if received now.

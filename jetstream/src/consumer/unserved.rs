@@ -1,12 +1,15 @@
 //! Pull requests and acknowledgements that wait for a consumer's next leader.
 
-use super::pull::counts;
+use super::pull::{counts, interruption};
 use super::pull_request::PullRequest;
-use super::subjects::NEXT_PREFIX;
+use super::subjects::{NEXT_PREFIX, next_subscription};
+use crate::headers;
 use crate::shard::{Incoming, Outgoing};
 use bytes::Bytes;
 use std::time::Duration;
 
+/// The header of [`Unserved::lost_pull`].
+pub(super) const LOST_PULL: &str = "Nats-Lost-Pull";
 const LEADERSHIP_CHANGE: &str = "NATS/1.0 409 Leadership Change\r\n\r\n";
 const CONSUMER_DELETED: &str = "NATS/1.0 409 Consumer Deleted\r\n\r\n";
 const NO_RESPONDERS: &str = "NATS/1.0 503\r\n\r\n";
@@ -96,6 +99,9 @@ impl Unserved {
     pub fn of(message: &Incoming) -> Unserved {
         let is_pull = message.subject.starts_with(NEXT_PREFIX.as_bytes());
         let body = match is_pull.then(|| PullRequest::parse(&message.payload)) {
+            Some(Ok(request)) if headers::has_value(&message.header, LOST_PULL) => {
+                Body::Interrupted(Some(request.wanted()))
+            }
             Some(Ok(request)) => Body::Pull(request),
             Some(Err(_)) | None => Body::Verbatim(Bytes::copy_from_slice(&message.payload)),
         };
@@ -132,6 +138,21 @@ impl Unserved {
             body: Body::Interrupted(wanted),
             was_accepted: true,
         }
+    }
+
+    /// Tells a consumer's leader of a lost pull request, which it ends unless the client has pulled
+    /// again. A Go server and version 0.1 would take it for a new request.
+    pub fn lost_pull(stream: &str, consumer: &str, reply: Bytes, wanted: Wanted) -> Unserved {
+        let mut header = Vec::new();
+        headers::append(&mut header, LOST_PULL, "1");
+        let request = PullRequest {
+            batch: wanted.messages,
+            max_bytes: wanted.bytes,
+            priority: Some(Box::default()),
+            ..PullRequest::default()
+        };
+        let subject = Bytes::from(next_subscription(stream, consumer));
+        Unserved::rest_of_pull(subject, reply, header.into(), request)
     }
 
     /// About the bytes of memory that the request takes.
@@ -185,11 +206,10 @@ impl Unserved {
                 counts("408 Request Timeout", request.batch, request.max_bytes.max(0))
             }
             _ => match self.wanted() {
-                // nats.go pulls again after the first status. nats.js only takes the counts from
-                // it, and would wait for two missed heartbeats without the second.
-                Some(Wanted { messages, bytes }) => {
-                    send_status(&counts("409 Leadership Change", messages, bytes));
-                    counts("408 Request Timeout", 0, 0)
+                Some(wanted) => {
+                    let [first, second] = interruption(wanted);
+                    send_status(&first);
+                    second
                 }
                 None => LEADERSHIP_CHANGE.to_owned(),
             },
@@ -210,9 +230,7 @@ impl Unserved {
     /// See [`OpenPull::wanted`].
     fn wanted(&self) -> Option<Wanted> {
         match &self.body {
-            Body::Pull(request) if !request.heartbeat.is_zero() => {
-                Some(Wanted { messages: request.batch, bytes: request.max_bytes.max(0) })
-            }
+            Body::Pull(request) if !request.heartbeat.is_zero() => Some(request.wanted()),
             Body::Interrupted(wanted) => *wanted,
             Body::Pull(_) | Body::Verbatim(_) => None,
         }

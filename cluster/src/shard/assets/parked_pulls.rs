@@ -1,9 +1,9 @@
-//! Pull requests that cannot be ended yet, because their client or their consumer is out of reach.
+//! Pull requests with heartbeats that no consumer knows, while their client or their consumer is
+//! out of reach.
 //!
-//! A client that asks for heartbeats pulls again only when its request is ended, or after it has
-//! missed them for half a minute. So a request that was dropped while a leafnode or a gateway
-//! reconnected, or while its consumer's only server restarted, is ended when both sides are back. A
-//! server that stops leaves its parked requests to another one:
+//! When both are back, the consumer's leader is told. It ends a request unless the client has
+//! pulled again (`jetstream/src/consumer/lost_pulls.rs`). A server that stops leaves its parked
+//! requests to another one:
 //!
 //! ```text
 //! $JSC.PARKED.<peer id>:  JSON [account, stream, consumer, reply subject, messages, bytes]
@@ -17,6 +17,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
+use crate::shard::meta::membership::is_missing;
 use bytes::Bytes;
 use jetstream::consumer::{OpenPull, Unserved, Wanted};
 use jetstream::shard::{AssetId, ClientId, ConsumerEntry};
@@ -94,7 +95,7 @@ impl ParkedPulls {
         }
     }
 
-    /// Ends the requests whose clients can pull again, and forgets those that waited in vain.
+    /// Reports the requests whose clients can pull again, and forgets those that waited in vain.
     pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         if self.deadline().is_none_or(|due| cx.time < due) {
             return;
@@ -107,7 +108,7 @@ impl ParkedPulls {
                 self.uncount(&parked);
             } else if parked.can_pull_again(cx) {
                 self.uncount(&parked);
-                parked.end(cx);
+                parked.report(cx);
             } else {
                 self.queue.push_back(parked);
             }
@@ -121,10 +122,13 @@ impl ParkedPulls {
         for found in all.filter(|it| !it.group.is_replicated() && it.group.has(cx.own)) {
             let consumer = asset(found.account(), &found.stream, Some(&found.name));
             let id = super::local_id(&consumer, cx.engine).and_then(AssetId::consumer);
-            let open = id.and_then(|id| cx.engine.consumer(id)).map(ConsumerEntry::open_requests);
-            for pull in open.into_iter().flatten().filter(|it| it.wanted.is_some()) {
-                // `409 Server Shutdown` tells the client what was left.
-                self.park(consumer.clone(), &pull.reply, Wanted::default(), cx.time);
+            let entry = id.and_then(|id| cx.engine.consumer(id));
+            for pull in entry.map(ConsumerEntry::unfinished_requests).into_iter().flatten() {
+                let Some(left) = pull.wanted else { continue };
+                // `409 Server Shutdown` tells a client within reach what was left.
+                let is_told = cx.out.has_interest(&consumer.account, &pull.reply);
+                let wanted = if is_told { Wanted::default() } else { left };
+                self.park(consumer.clone(), &pull.reply, wanted, cx.time);
             }
         }
 
@@ -165,9 +169,18 @@ impl Parked {
                 .is_some_and(|(group, _)| group.peers.iter().any(stays))
     }
 
-    fn end(self, cx: &mut ClusterContext<'_>) {
+    /// Tells the consumer's leader, or else the client if that leader might not understand.
+    fn report(self, cx: &mut ClusterContext<'_>) {
         let Parked { consumer, reply, wanted, .. } = self;
-        let request = Unserved::interrupted_pull(OpenPull { reply, wanted: Some(wanted) });
+        let Some(name) = &consumer.consumer else { return };
+        let Some((group, _)) = cx.meta.assigned_group(&consumer, cx.nodes) else { return };
+        let is_understood =
+            group.peers.iter().all(|peer| keeps_pulls(*peer, cx) || is_missing(*peer, cx));
+        let request = if is_understood {
+            Unserved::lost_pull(&consumer.stream, name, reply, wanted)
+        } else {
+            Unserved::interrupted_pull(OpenPull { reply, wanted: Some(wanted) })
+        };
         request.forward(Time::ZERO, |it| _ = cx.out.send(&consumer.account, ClientId::API, it));
     }
 }
@@ -199,27 +212,66 @@ mod tests {
         headers.map(|it| it.lines().next().unwrap_or_default().replace("NATS/1.0 ", "")).collect()
     }
 
+    /// Pulls as nats.js does when it has reconnected: after a round trip, with the same inbox.
+    fn pull_again(cluster: &mut TestCluster, server: usize) {
+        cluster.run_for(Time::from_millis(600));
+        cluster.publish(server, "$JS.API.CONSUMER.MSG.NEXT.S.c", "worker", "", "5");
+    }
+
+    /// A single server did not end it. In a cluster, the status ended the client's next pull.
     #[test]
-    fn a_pull_that_lost_its_interest_is_ended_when_that_returns() {
-        for event in ["message", "message, stop", "step-down", "kill"] {
-            let mut cluster = TestCluster::with_stream(json!({}));
-            cluster.add_consumer(json!({}));
-            cluster.hand_over("S.c", 1);
-            let inbox = pull(&mut cluster, 0);
-            cluster.without_subscriptions("worker", |cluster| {
-                match event {
-                    "step-down" => cluster.step_down("S.c"),
-                    "kill" => cluster.kill(1, false),
-                    _ => cluster.fill(0..1),
+    fn a_pull_that_lost_its_interest_is_ended_unless_its_client_pulls_again() {
+        for event in ["message, alone", "message", "message, stop", "step-down", "kill"] {
+            for reconnects in [false, true] {
+                let is_alone = event.ends_with("alone");
+                let mut cluster =
+                    if is_alone { TestCluster::standalone() } else { TestCluster::new(3) };
+                cluster.add_stream(json!({ "num_replicas": if is_alone { 1 } else { 3 } }));
+                cluster.add_consumer(json!({}));
+                if !is_alone {
+                    cluster.hand_over("S.c", 1);
                 }
-                if event.ends_with("stop") {
-                    cluster.stop(1);
+
+                let inbox = pull(&mut cluster, 0);
+                cluster.without_subscriptions("worker", |cluster| {
+                    match event {
+                        "step-down" => cluster.step_down("S.c"),
+                        "kill" => cluster.kill(1, false),
+                        _ => drop(cluster.send("s.a", "", "")),
+                    }
+                    if event.ends_with("stop") {
+                        cluster.stop(1);
+                    }
+                    cluster.seconds(12);
+                });
+                if reconnects {
+                    pull_again(&mut cluster, 0);
                 }
-                cluster.seconds(12);
-            });
-            cluster.seconds(1);
-            assert_eq!(statuses(&mut cluster, inbox), ENDED, "{event}");
+                cluster.seconds(3);
+
+                let mut got = statuses(&mut cluster, inbox);
+                got.retain(|status| !status.is_empty());
+                let expected: &[&str] = if reconnects { &[] } else { &ENDED };
+                assert_eq!(got, expected, "{event}, reconnects: {reconnects}");
+            }
         }
+    }
+
+    #[test]
+    fn the_copy_of_a_pull_does_not_end_the_next_one() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({ "num_replicas": 1 }));
+        let host = cluster.leader("S.c");
+        let inbox = pull(&mut cluster, host);
+        cluster.without_subscriptions("worker", |cluster| {
+            cluster.kill(host, false);
+            cluster.profiles[host].id_suffix = "b";
+            cluster.start(host);
+            cluster.seconds(15);
+        });
+        pull_again(&mut cluster, host);
+        cluster.seconds(3);
+        assert!(cluster.take(inbox).is_empty());
     }
 
     #[test]

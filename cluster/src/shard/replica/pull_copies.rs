@@ -2,8 +2,8 @@
 //!
 //! Such a consumer has no followers that know its requests. So its server copies those with
 //! heartbeats to one other server, the keeper, as a JSON [`Report`] on the subject of
-//! [`parked_pulls`]. When the keeper sees that the server has restarted, it parks them, which ends
-//! them once the consumer runs. A server that stops in good order withdraws its copies.
+//! [`parked_pulls`]. When the keeper sees that the server has restarted, it parks them until the
+//! consumer runs. A server that stops in good order withdraws its copies.
 //!
 //! Invariant: the copies of one server and account take at most [`MAX_BYTES`] on a shard.
 

@@ -354,3 +354,39 @@ fn many_waiting_requests_share_a_bounded_rate_of_heartbeats() {
     fixture.advance_millis(100);
     assert_eq!(fixture.take_statuses().len(), 4_000);
 }
+
+const WITH_HEARTBEATS: &str = r#"{"batch":5,"expires":600000000000,"idle_heartbeat":300000000000}"#;
+
+#[test]
+fn lost_requests_are_bounded_in_number_and_in_time() {
+    for (away_millis, ended) in [(50_000, 1_024), (61_000, 0)] {
+        let mut fixture = Fixture::new(pull(|_| {}));
+        fixture.publish_many(1);
+        for reply in (0..1_100).map(|number| format!("r{number}")) {
+            fixture.deaf.0.borrow_mut().insert(reply.as_bytes().to_vec());
+            fixture.pull(&reply, WITH_HEARTBEATS);
+        }
+        fixture.advance_millis(away_millis);
+        fixture.deaf.0.borrow_mut().clear();
+        fixture.advance_millis(2_000);
+        assert_eq!(fixture.statuses.len(), 2 * ended);
+        assert_eq!(fixture.consumer.next_deadline(), None);
+    }
+}
+
+#[test]
+fn a_reported_request_is_ended_once_and_not_while_a_newer_one_waits() {
+    let mut fixture = Fixture::new(pull(|_| {}));
+    fixture.pull("back", WITH_HEARTBEATS);
+    for reply in ["back", "silent", "silent"] {
+        let lost =
+            Unserved::lost_pull(STREAM, NAME, reply.into(), Wanted { messages: 3, bytes: 7 });
+        lost.forward(Duration::ZERO, |it| {
+            fixture.turn(|consumer, turn| consumer.pull(turn, it.reply, it.header, it.payload));
+        });
+    }
+    fixture.advance_millis(5_000);
+    assert!(fixture.statuses[0].1.ends_with(&counts(3, 7)));
+    let ended = ["409 Leadership Change", "408 Request Timeout"].map(|it| status("silent", it));
+    assert_eq!(fixture.take_statuses(), ended);
+}

@@ -191,6 +191,12 @@ impl ConsumerEntry {
         OpenPull::merge(replies)
     }
 
+    /// The [open requests](ConsumerEntry::open_requests), and those that were dropped while their
+    /// clients were out of reach.
+    pub fn unfinished_requests(&self) -> Vec<OpenPull> {
+        self.consumer.with_lost_requests(self.open_requests())
+    }
+
     /// The operations that a leader proposes. The cluster must propose all, or end the leadership.
     pub fn take_proposals(&mut self) -> Vec<ConsumerOp> {
         self.unsent.as_mut().map(|it| std::mem::take(&mut it.proposals)).unwrap_or_default()
@@ -341,7 +347,7 @@ impl StreamEntry {
         let Some(entry) = self.consumers.get_mut(id) else { return };
         let leads = !consumer.is_asleep();
         let is_new = consumer.committed_state().is_none();
-        let requests = entry.open_requests();
+        let requests = entry.unfinished_requests();
 
         consumer.inherit_activity(&entry.consumer);
         let former = std::mem::replace(&mut entry.consumer, consumer);
@@ -670,7 +676,7 @@ impl StreamEntry {
         let former = std::mem::replace(current, builder.build(self.stream.store(), store, state)?);
         self.connect_consumer(id, cx);
         if is_replica {
-            self.end_requests(id, &former.waiting_requests(), cx);
+            self.end_requests(id, &former.with_lost_requests(former.waiting_requests()), cx);
         }
         self.pump_consumer(id, cx);
         Ok(former)

@@ -302,8 +302,6 @@ impl StreamEntry {
                 }
                 // `next_effect` has already taken the proposals.
                 ConsumerEffect::Propose(_) => {}
-                // Only a cluster keeps requests.
-                ConsumerEffect::PassOn(_) if !is_clustered => {}
                 ConsumerEffect::PassOn(request) => {
                     let stream = StreamKey::new(account, &self.name);
                     let name = entry.name().to_owned();

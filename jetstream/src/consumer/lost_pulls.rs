@@ -1,0 +1,132 @@
+//! Pull requests that were dropped while their clients may still count on them.
+//!
+//! A client that asks for heartbeats pulls again when its request is ended, when it has reconnected,
+//! or after it has missed them for half a minute. It does not notice that a leafnode or a gateway
+//! has reconnected, so its request must be ended. After its own reconnect it has the same reply
+//! subject, and would take that status for the end of its new request.
+//!
+//! Only the consumer sees new requests, so it decides, also for those that a cluster has kept
+//! ([`Unserved::lost_pull`](super::Unserved::lost_pull)).
+//!
+//! Invariant: a lost request is ended once at most, and not if its client has pulled again.
+
+use super::pull::{MAX_ALWAYS_CHECKED, interruption};
+use super::{Consumer, Mode, OpenPull, Pull, Turn, Wanted};
+use crate::util::time::Timestamp;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How often the interest in the reply subjects is checked.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The intervals that a client has for pulling again by itself. nats.js first asks for an info.
+const GRACE_INTERVALS: u8 = 2;
+/// After a minute the client has left, or has missed its heartbeats.
+const MAX_CHECKS: u8 = 120;
+/// The reply subjects of one consumer: twice the default `max_waiting`.
+const MAX_LOST: usize = 1_024;
+/// Longer than the inboxes of client libraries.
+const MAX_REPLY_BYTES: usize = 256;
+
+/// The lost requests with one reply subject.
+#[derive(Default)]
+struct Lost {
+    wanted: Wanted,
+    checks: u8,
+    /// How many checks in a row have found interest.
+    reached: u8,
+}
+
+/// The lost requests of one consumer; see the module.
+#[derive(Default)]
+pub(super) struct LostPulls {
+    by_reply: BTreeMap<Bytes, Lost>,
+    /// When they are checked next.
+    pub(super) due: Option<Timestamp>,
+}
+
+impl Pull {
+    /// Records a request that is dropped for lack of interest, if it has heartbeats.
+    pub(super) fn record_lost(&mut self, request: &OpenPull, now: Timestamp) {
+        if let Some(more) = request.wanted
+            && let Some(wanted) = self.lost_counts(&request.reply, now)
+        {
+            wanted.messages = wanted.messages.saturating_add(more.messages);
+            wanted.bytes = wanted.bytes.saturating_add(more.bytes);
+        }
+    }
+
+    /// Records a request that another server or a former leader has lost.
+    pub(super) fn record_reported(&mut self, reply: &[u8], reported: Wanted, now: Timestamp) {
+        if self.waiting.open_pulls().take(MAX_ALWAYS_CHECKED).any(|it| it.reply == reply) {
+            return;
+        }
+        // Several servers may report it. A count that is too high makes nats.js ask for too much.
+        if let Some(wanted) = self.lost_counts(reply, now) {
+            wanted.messages = wanted.messages.max(reported.messages);
+            wanted.bytes = wanted.bytes.max(reported.bytes);
+        }
+    }
+
+    /// Forgets the lost requests of a client that has pulled again.
+    pub(super) fn forget_lost(&mut self, reply: &[u8]) {
+        if let Some(lost) = &mut self.lost {
+            lost.by_reply.remove(reply);
+        }
+    }
+
+    /// When [`Consumer::check_lost`] is due.
+    pub(super) fn lost_deadline(&self) -> Option<Timestamp> {
+        self.lost.as_ref()?.due
+    }
+
+    /// Finds or adds a reply subject. If there is no room, its client has to miss its heartbeats.
+    fn lost_counts(&mut self, reply: &[u8], now: Timestamp) -> Option<&mut Wanted> {
+        let lost = self.lost.get_or_insert_default();
+        lost.due.get_or_insert(now.saturating_add(INTERVAL));
+        if lost.by_reply.len() < MAX_LOST && reply.len() <= MAX_REPLY_BYTES {
+            lost.by_reply.entry(Bytes::copy_from_slice(reply)).or_default();
+        }
+        lost.by_reply.get_mut(reply).map(|it| &mut it.wanted)
+    }
+}
+
+impl Consumer {
+    /// Ends the lost requests whose clients are back, and forgets those that have waited in vain.
+    pub(super) fn check_lost(&mut self, turn: &Turn<'_>) {
+        let Mode::Pull(pull) = &mut self.mode else { return };
+        let Some(lost) = &mut pull.lost else { return };
+
+        let mut ended = Vec::new();
+        lost.by_reply.retain(|reply, request| {
+            request.checks += 1;
+            request.reached =
+                if turn.interest.has_interest(reply) { request.reached + 1 } else { 0 };
+            if request.reached > GRACE_INTERVALS {
+                ended.push((reply.clone(), request.wanted));
+                return false;
+            }
+            request.checks < MAX_CHECKS
+        });
+        lost.due = (!lost.by_reply.is_empty()).then(|| turn.now.saturating_add(INTERVAL));
+        if lost.due.is_none() {
+            pull.lost = None;
+        }
+
+        for (reply, wanted) in ended {
+            for header in interruption(wanted) {
+                self.send_status(reply.clone(), header);
+            }
+        }
+    }
+
+    /// Adds the lost requests to the `open` ones, for a consumer that stops running here.
+    pub(crate) fn with_lost_requests(&self, mut open: Vec<OpenPull>) -> Vec<OpenPull> {
+        if let Mode::Pull(Pull { lost: Some(lost), .. }) = &self.mode {
+            for (reply, request) in &lost.by_reply {
+                open.push(OpenPull { reply: reply.clone(), wanted: Some(request.wanted) });
+            }
+        }
+        OpenPull::merge(open)
+    }
+}
