@@ -4,7 +4,7 @@ use super::advisory::Event;
 use super::delivery::{PIN_ID, Stall};
 use super::pull_request::PriorityRequest;
 use super::wait_queue::Served;
-use super::{Consumer, ConsumerOp, Mode, Turn};
+use super::{Consumer, ConsumerOp, Mode, MovingPulls, Pull, Turn};
 use crate::config::PriorityPolicy;
 use crate::headers;
 use crate::util::time::Timestamp;
@@ -12,6 +12,8 @@ use bytes::Bytes;
 use std::time::Duration;
 
 const PIN_ID_LEN: usize = 22;
+/// In a request that a leader passes on: the nanoseconds until its pin times out.
+const PIN_TIME_LEFT: &str = "Nats-Pin-Time-Left";
 
 /// The pinned client, which alone receives messages.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -173,12 +175,29 @@ impl Consumer {
         self.advise(Event::Pinned { account, group, id }, now);
     }
 
+    /// The header with which the `moving` requests tell the next leader of the pin.
+    pub(super) fn pin_header(&self, moving: MovingPulls, now: Timestamp) -> Bytes {
+        let Mode::Pull(Pull { pin: Some(pin), .. }) = &self.mode else { return Bytes::new() };
+        let mut header = Vec::new();
+        // A client that is told of the change may forget its pin, which would then hold back all.
+        if moving == MovingPulls::All {
+            headers::append(&mut header, PIN_ID, &pin.id);
+        }
+        if let Some(deadline) = pin.deadline {
+            let left = deadline.saturating_since(now).as_nanos();
+            headers::append(&mut header, PIN_TIME_LEFT, &left.to_string());
+        }
+        header.into()
+    }
+
     /// Takes over the former leader's pin from the first request that names it: one that the leader
     /// has passed on does so in its `header`, one of the pinned client by its id.
     pub(super) fn inherit_pin(&mut self, request: &PriorityRequest, header: &[u8], now: Timestamp) {
         let named = headers::value(header, PIN_ID).unwrap_or(request.id.as_bytes());
         let Some(id) = self.inheritable_pin().filter(|id| id.as_bytes() == named) else { return };
-        let deadline = Some(now.saturating_add(self.priority_timeout()));
+        let timeout = self.priority_timeout();
+        let left = pin_time_left(header).map_or(timeout, |left| left.min(timeout));
+        let deadline = Some(now.saturating_add(left));
         let pin = Pin { id: id.to_owned(), group: request.group.clone(), since: now, deadline };
         if let Mode::Pull(pull) = &mut self.mode {
             pull.pin = Some(Box::new(pin));
@@ -237,8 +256,11 @@ impl Consumer {
         }
     }
 
-    /// The pinned client asked again.
-    pub(super) fn keep_pin(&mut self, group: &str, now: Timestamp) {
+    /// The pinned client asked again, unless the `header` shows that its request has only moved.
+    pub(super) fn keep_pin(&mut self, group: &str, header: &[u8], now: Timestamp) {
+        if pin_time_left(header).is_some() {
+            return;
+        }
         let deadline = now.saturating_add(self.priority_timeout());
         if let Mode::Pull(pull) = &mut self.mode
             && let Some(pin) = &mut pull.pin
@@ -269,4 +291,9 @@ impl Consumer {
         self.advise(Event::Unpinned { account, group, reason }, now);
         self.ready = true;
     }
+}
+
+fn pin_time_left(header: &[u8]) -> Option<Duration> {
+    let nanos = std::str::from_utf8(headers::value(header, PIN_TIME_LEFT)?).ok()?;
+    nanos.parse().ok().map(Duration::from_nanos)
 }

@@ -1,6 +1,5 @@
 //! Handling of pull requests.
 
-use super::delivery::PIN_ID;
 use super::pull_request::PullRequest;
 use super::subjects::next_subscription;
 use super::unserved::LOST_PULL;
@@ -185,7 +184,7 @@ impl Consumer {
         if group.id != pinned {
             return Err("423 Nats-Pin-Id mismatch".to_owned());
         }
-        self.keep_pin(&group.group, now);
+        self.keep_pin(&group.group, header, now);
         Ok(())
     }
 
@@ -312,12 +311,7 @@ impl Consumer {
     pub(crate) fn pass_requests_on(&mut self, moving: MovingPulls, now: Timestamp) {
         let heartbeat = self.heartbeat_header();
         let subject = Bytes::from(next_subscription(self.stream(), self.name()));
-        let mut header = Vec::new();
-        // A client that is told of the change may forget its pin, which would then hold back all.
-        if moving == MovingPulls::All && !self.pinned_id().is_empty() {
-            headers::append(&mut header, PIN_ID, self.pinned_id());
-        }
-        let header = Bytes::from(header);
+        let header = self.pin_header(moving, now);
 
         let Mode::Pull(pull) = &mut self.mode else { return };
         pull.waiting.retain(|request| {

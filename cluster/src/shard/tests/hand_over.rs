@@ -264,6 +264,31 @@ fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
     assert_eq!(text(&cluster.take(again).pop().expect("a message").payload), "1");
 }
 
+/// Each moved pull gave the pin of a worker that had left a full timeout.
+#[test]
+fn a_pin_keeps_its_deadline_through_step_downs() {
+    // With 2, a pull of the pinned client moves too.
+    for batch in [1, 2] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({
+            "priority_policy": "pinned_client", "priority_groups": ["g"],
+            "priority_timeout": 12 * SECOND,
+        }));
+        cluster.pull_at(0, "c", "pinned", json!({ "batch": batch, "group": "g" }));
+        cluster.fill(0..1);
+        cluster.pull_at(0, "c", "standby", json!({ "batch": 1, "group": "g" }));
+        let unpinned = cluster.subscribe(0, "$JS.EVENT.ADVISORY.CONSUMER.UNPINNED.>");
+
+        for _ in 0..2 {
+            cluster.seconds(3);
+            cluster.step_down("S.c");
+        }
+        assert!(cluster.take(unpinned).is_empty(), "{batch}");
+        cluster.seconds(6);
+        assert_eq!(cluster.take(unpinned).len(), 1, "{batch}");
+    }
+}
+
 /// The next leader took any well-formed id for the pin.
 #[test]
 fn only_a_pin_that_was_not_revoked_survives_a_crash_of_the_leader() {
