@@ -101,13 +101,26 @@ impl Consumer {
         // An interest stream still has what was not acknowledged, and removes what is skipped.
         let is_interest = store.config().retention == RetentionPolicy::Interest;
         let seen = if is_interest { StreamSequence::ZERO } else { seen };
-        let starts_at_end =
-            matches!(config.deliver_policy, DeliverPolicy::New | DeliverPolicy::Last);
-        if !starts_at_end || store.fast_state().last_seq <= seen {
+        let starts_at_end = match config.deliver_policy {
+            DeliverPolicy::New | DeliverPolicy::Last => true,
+            // A watcher only needs the current values.
+            DeliverPolicy::LastPerSubject => {
+                config.is_durable() && store.config().max_msgs_per_subject != 1
+            }
+            DeliverPolicy::All | DeliverPolicy::ByStartSequence | DeliverPolicy::ByStartTime => {
+                false
+            }
+        };
+        let last = store.fast_state().last_seq;
+        if !starts_at_end || last <= seen {
             return Ok(None);
         }
 
         let missed = store.sequence_from_time(created)?.max(seen.next());
+        if config.deliver_policy == DeliverPolicy::LastPerSubject {
+            let state = ConsumerState { stream_end: missed, ..ConsumerState::default() };
+            return Ok((missed <= last).then_some(state));
+        }
         let chosen = chosen_start(config, &SubjectFilter::any(config.filters()), store, &mut None)?;
         Ok((missed < chosen).then(|| Progress::starting_at(missed).to_state()))
     }

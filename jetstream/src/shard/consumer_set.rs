@@ -37,7 +37,7 @@ pub struct ConsumerEntry {
     pub(super) unannounced: bool,
     /// What the cluster waits for, or the consumer waits for from the cluster.
     pub(super) handover: Handover,
-    /// The consumer ran before this server started. If it has no state, it has lost it.
+    /// The consumer may have run before, here or elsewhere. If it has no state, it has lost it.
     pub(crate) has_run: bool,
     /// What the cluster knows of an unreplicated consumer's pull requests.
     pub(super) pulls: PullReport,

@@ -691,7 +691,10 @@ impl Hosting {
         let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.own));
         let grown = grown.map(|group| ConsumerAssignment { group, ..new.clone() });
         let new = grown.as_ref().unwrap_or(new);
-        self.host_consumer(stream, new, attempt, assets, cx).map(|hosted| match hosted {
+        // Only the request that creates a consumer chooses its start.
+        let is_creation = old.is_none() && !new.reply.is_empty();
+        self.host_consumer(stream, new, is_creation, attempt, assets, cx).map(|hosted| match hosted
+        {
             Ok(id) => assets.assignment_hosted(consumer, id.into(), reply, cx),
             Err(error) => {
                 let reason = Some(Unusable::Unreadable(error.to_string()));
@@ -706,6 +709,7 @@ impl Hosting {
         &mut self,
         stream: StreamId,
         new: &ConsumerAssignment,
+        is_creation: bool,
         attempt: &Attempt,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
@@ -714,7 +718,7 @@ impl Hosting {
         let unreplayed = unreplayed_log(&consumer, &new.group, assets, cx);
         if let Some(group) = unreplayed.map_err(|error| ErrorKind::ConsumerCreate.with(error))? {
             let new = ConsumerAssignment { group, ..new.clone() };
-            return self.host_consumer(stream, &new, attempt, assets, cx);
+            return self.host_consumer(stream, &new, is_creation, attempt, assets, cx);
         }
 
         if let Some(error) = &attempt.failed_job {
@@ -736,10 +740,11 @@ impl Hosting {
             Some(state) if lost_watchers::starts_over(&config, state.delivered) => {
                 (None, Some(StreamSequence::ZERO))
             }
-            initial => {
-                let entry = cx.engine.entry(stream).filter(|_| is_restart);
-                (initial, entry.map(StreamEntry::last_at_open))
+            // It loses its state at every restart, and would repeat all messages each time.
+            initial if is_restart && config.mem_storage => {
+                (initial, cx.engine.entry(stream).map(StreamEntry::last_at_open))
             }
+            initial => (initial, (is_restart || !is_creation).then_some(StreamSequence::ZERO)),
         };
         let hosted = cx.with_stream(stream, |it, cx| {
             it.host_consumer(&new.name, config, new.created, is_replica, start, cx)

@@ -222,3 +222,34 @@ fn a_removed_peer_of_a_consumer_is_replaced_by_another_peer_of_its_stream() {
     assert_eq!(cluster.settled("S.two"), Vec::from_iter((0..3).filter(|peer| *peer != leaving)));
     assert_eq!(cluster.consume("two", 1), ["1"]);
 }
+
+/// The next server chose the start anew, at the end of the stream.
+#[test]
+fn a_durable_that_loses_its_only_replica_skips_nothing_since_its_creation() {
+    for event in ["STREAM.PEER.REMOVE", "SERVER.REMOVE", "CONSUMER.PEER.REMOVE.S.c", "wipe"] {
+        for (policy, first) in [("new", 2), ("last", 2), ("last_per_subject", 1)] {
+            let mut cluster = TestCluster::new(4);
+            cluster.add_stream(json!({}));
+            cluster.fill(0..2);
+            cluster.add_consumer(
+                json!({ "num_replicas": 1, "deliver_policy": policy, "filter_subject": "s.a" }),
+            );
+            cluster.seconds(1);
+            cluster.fill(2..6);
+            assert_eq!(cluster.consume("c", 2).len(), 2);
+
+            let host = cluster.leader("S.c");
+            cluster.hand_over("", (host + 1) % 4);
+            if event == "wipe" {
+                cluster.wipe(host);
+                cluster.start(host);
+            } else if event.starts_with("CONSUMER") {
+                cluster.call_ok(event, json!({ "peer": format!("s{host}") }));
+            } else {
+                assert_eq!(error_code(&dismiss(&mut cluster, event, host)), 0);
+            }
+            cluster.seconds(20);
+            assert_eq!(cluster.consume("c", 9), numbers(first..6), "{event}, {policy}");
+        }
+    }
+}

@@ -310,9 +310,15 @@ impl StreamEntry {
         leads: bool,
         cx: &mut ShardContext<'_>,
     ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
+        // Replicas in memory lose their state at every restart of all, and only an interest stream
+        // tells what they had acknowledged.
+        let is_interest = self.stream.config().retention == RetentionPolicy::Interest;
         let recovers_backlog = leads
-            && self.stream.config().retention == RetentionPolicy::Interest
-            && self.consumers.get(id).is_some_and(|entry| entry.has_run && !entry.has_start());
+            && self.consumers.get(id).is_some_and(|entry| {
+                entry.has_run
+                    && !entry.has_start()
+                    && (is_interest || !entry.consumer.config().mem_storage)
+            });
         let former = &mut self.consumers.get_mut(id).ok_or(StoreError::Closed)?.consumer;
         let created = former.created().to_timestamp();
         let state = former.committed_state().cloned();
