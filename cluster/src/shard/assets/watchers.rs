@@ -282,4 +282,32 @@ mod tests {
             assert_eq!(cluster.leader("S.w") != host, moves);
         }
     }
+
+    /// Old revisions used up the client's count of initial values, so that it missed keys.
+    #[test]
+    fn a_watcher_that_moves_amid_its_initial_values_gets_each_key_once() {
+        let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 5 }));
+        cluster.leading("S");
+        for key in ["s.a", "s.b", "s.c"] {
+            cluster.send_all(&[(key, "", "old"), (key, "", key)]);
+        }
+        cluster.add_consumer(json!({
+            "name": "w", "ack_policy": "none", "num_replicas": 1, "mem_storage": true,
+            "deliver_policy": "last_per_subject", "filter_subject": "s.>",
+            "inactive_threshold": 600 * SECOND,
+        }));
+        let mut got = cluster.fetch("w", 1);
+
+        let host = cluster.leader("S.w");
+        cluster.drain(host);
+        cluster.seconds(2);
+        assert_ne!(cluster.leader("S.w"), host);
+        got.extend(cluster.fetch("w", 9));
+
+        let values: Vec<_> = got.iter().map(|it| text(&it.payload)).collect();
+        assert_eq!(values, ["s.a", "s.b", "s.c"]);
+        for (message, pending) in got.iter().zip([".2", ".1", ".0"]) {
+            assert!(text(&message.reply).ends_with(pending));
+        }
+    }
 }
