@@ -11,6 +11,7 @@
 //! Invariant: a lost request is ended once at most, and not if its client has pulled again.
 
 use super::pull::{MAX_ALWAYS_CHECKED, interruption};
+use super::pull_request::PullRequest;
 use super::{Consumer, Mode, OpenPull, Pull, Turn, Wanted};
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -43,6 +44,14 @@ pub(super) struct LostPulls {
     by_reply: BTreeMap<Bytes, Lost>,
     /// When they are checked next.
     pub(super) due: Option<Timestamp>,
+    gap: Option<Gap>,
+}
+
+/// How far [`Consumer::prepare_gap`] has come.
+enum Gap {
+    Expected,
+    /// The first request, which had this reply subject, was ended.
+    Announced(Bytes),
 }
 
 impl Pull {
@@ -109,7 +118,7 @@ impl Consumer {
             request.checks < MAX_CHECKS
         });
         lost.due = (!lost.by_reply.is_empty()).then(|| turn.now.saturating_add(INTERVAL));
-        if lost.due.is_none() {
+        if lost.due.is_none() && lost.gap.is_none() {
             pull.lost = None;
         }
 
@@ -128,5 +137,53 @@ impl Consumer {
             }
         }
         OpenPull::merge(open)
+    }
+
+    /// Records that this ordered consumer has lost its position, so that its client may take the
+    /// first delivery for a gap.
+    pub(crate) fn expect_gap(&mut self) {
+        if let Mode::Pull(pull) = &mut self.mode {
+            pull.lost.get_or_insert_default().gap.get_or_insert(Gap::Expected);
+        }
+    }
+
+    /// Makes sure that a client counts on no request when it sees a gap. Returns what is left to
+    /// serve of a new request.
+    ///
+    /// nats.js replaces the consumer at a gap, but goes on counting on its request: it asks the new
+    /// one for nothing until it misses heartbeats. A 409 takes the counts back without causing a
+    /// pull, so one message follows it. A `fetch` would drop that message. So the first request is
+    /// only ended, after which only `consume` returns with the same reply subject.
+    pub(super) fn prepare_gap(
+        &mut self,
+        reply: &[u8],
+        request: PullRequest,
+    ) -> Option<PullRequest> {
+        let Mode::Pull(Pull { lost: Some(lost), waiting, .. }) = &mut self.mode else {
+            return Some(request);
+        };
+        // A request for nothing gets one message, which is enough for a batch of one. A client that
+        // does pull after the 409 finds its request waiting.
+        let is_affected = request.batch > 1
+            && !request.heartbeat.is_zero()
+            && waiting.is_empty()
+            && self.last_delivery.is_none();
+        let Some(gap) = lost.gap.as_mut().filter(|_| is_affected) else { return Some(request) };
+
+        let reply = Bytes::copy_from_slice(reply);
+        let [uncount, pull_again] = interruption(request.wanted());
+        match gap {
+            Gap::Expected => {
+                *gap = Gap::Announced(reply.clone());
+                self.send_status(reply.clone(), uncount);
+                self.send_status(reply, pull_again);
+                None
+            }
+            Gap::Announced(first) if *first == reply => {
+                self.send_status(reply, uncount);
+                Some(PullRequest { batch: 0, max_bytes: 0, ..request })
+            }
+            Gap::Announced(_) => Some(request),
+        }
     }
 }

@@ -750,6 +750,11 @@ impl Hosting {
             it.host_consumer(&new.name, config, new.created, is_replica, start, cx)
         });
         let id = ready!(hosted.ok_or(ErrorKind::StreamNotFound)?)?;
+        if lost_watchers::has_lost_position(new, is_restart)
+            && let Some(entry) = cx.engine.consumer_mut(id)
+        {
+            entry.expect_gap();
+        }
 
         let marker = ScaleDownMarker::of(&consumer, cx.engine);
         ready!(self.retire_consumer_log(id, marker, group, attempt, assets, cx))?;

@@ -141,6 +141,11 @@ impl HeldRequests {
         }
     }
 
+    /// Follows changes of the assignments.
+    pub(crate) fn follow(&mut self, changes: &[Change], cx: &ClusterContext<'_>) {
+        changes.iter().for_each(|change| self.copies.follow(change, &mut self.parked, cx));
+    }
+
     /// Holds a request until its consumer has a leader, or ends it if there is no room.
     pub(crate) fn hold(&mut self, consumer: Asset, request: Unserved, cx: &mut ClusterContext<'_>) {
         let account = &consumer.account;

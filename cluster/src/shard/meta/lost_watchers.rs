@@ -81,6 +81,19 @@ pub(crate) fn starts_over(config: &ConsumerConfig, position: SequencePair) -> bo
         && !matches!(config.deliver_policy, DeliverPolicy::All | DeliverPolicy::LastPerSubject)
 }
 
+/// Whether an ordered consumer was reassigned without its position, or has lost it in a restart.
+pub(crate) fn has_lost_position(watcher: &ConsumerAssignment, is_restart: bool) -> bool {
+    let config = &watcher.consumer.config;
+    let is_watcher = watcher.group.peers.iter().any(|peer| is_watcher_on(*peer, watcher));
+    if !is_watcher || !is_ordered(&watcher.name, config) {
+        return false;
+    }
+    match watcher.initial_state() {
+        Ok(Some(state)) if state.delivered.consumer.get() == UNEXPECTED_SEQUENCE => true,
+        _ => is_restart && config.mem_storage,
+    }
+}
+
 /// Whether a watcher has exactly the settings that a client library gives an ordered consumer. The
 /// client of any other would take the replayed messages for new ones.
 fn is_ordered(name: &str, config: &ConsumerConfig) -> bool {
@@ -162,6 +175,54 @@ mod tests {
             cluster.seconds(8);
             let got: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.reply)).collect();
             assert!(got.len() == 1 && got[0].contains(".S.w.1.4.1."), "{policy}: {got:?}");
+        }
+    }
+
+    /// nats.js waited for missed heartbeats twice: for its lost pull, and for the one with the gap.
+    #[test]
+    fn a_client_that_pulls_sees_the_gap_at_once_and_counts_on_no_request_then() {
+        for (event, replicas) in [("kill", 3), ("restart", 1)] {
+            let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+            cluster.add_consumer(json!({
+                "name": "w_1", "ack_policy": "none", "num_replicas": 1, "max_deliver": 1,
+                "mem_storage": true, "inactive_threshold": ORDERED_INACTIVE_THRESHOLD,
+            }));
+            let host = cluster.leader("S.w_1");
+            let client = (host + 1) % 3;
+            let pull =
+                json!({ "batch": 9, "expires": 600 * SECOND, "idle_heartbeat": 300 * SECOND });
+            let inbox = cluster.pull_at(client, "w_1", "reader", pull.clone());
+            cluster.fill(0..2);
+            cluster.seconds(2);
+            assert_eq!(cluster.take(inbox).len(), 2);
+
+            if event == "kill" {
+                cluster.kill(host, false);
+            } else {
+                cluster.stop(host);
+                cluster.seconds(3);
+                cluster.profiles[host].id_suffix = "b";
+                cluster.start(host);
+            }
+
+            // The client subtracts the counts of every status, and pulls after a 408.
+            let mut pending = 7;
+            let mut pending_at_deliveries = Vec::new();
+            for _ in 0..20 {
+                cluster.seconds(1);
+                for message in cluster.take(inbox) {
+                    match jetstream::headers::value(&message.header, "Nats-Pending-Messages") {
+                        Some(left) => pending -= text(left).parse::<i64>().expect("a number"),
+                        None => pending_at_deliveries.push(pending),
+                    }
+                    if message.header.starts_with(b"NATS/1.0 408") {
+                        pending += 9;
+                        let subject = "$JS.API.CONSUMER.MSG.NEXT.S.w_1";
+                        cluster.publish(client, subject, "reader", "", &pull.to_string());
+                    }
+                }
+            }
+            assert_eq!(pending_at_deliveries, [0], "{event}");
         }
     }
 }

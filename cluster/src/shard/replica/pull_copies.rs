@@ -2,17 +2,19 @@
 //!
 //! Such a consumer has no followers that know its requests. So its server copies those with
 //! heartbeats to one other server, the keeper, as a JSON [`Report`] on the subject of
-//! [`parked_pulls`]. When the keeper sees that the server has restarted, it parks them until the
-//! consumer runs. A server that stops in good order withdraws its copies.
+//! [`parked_pulls`]. When the keeper sees that the server has restarted, or that the consumer was
+//! taken from it, it parks them. A server that stops in good order withdraws its copies.
 //!
 //! Invariant: the copies of one server and account take at most [`MAX_BYTES`] on a shard.
 
+use crate::meta::Change;
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::parked_pulls::{self, ParkedPulls, keeps_pulls, successor};
 use crate::shard::control::asset;
+use crate::shard::meta::lost_watchers::has_lost_position;
 use jetstream::consumer::Wanted;
 use jetstream::shard::ConsumerId;
 use serde::{Deserialize, Serialize};
@@ -142,6 +144,24 @@ impl PullCopies {
         }
     }
 
+    /// Parks the requests of a consumer that leaves a server which cannot end them itself.
+    pub(crate) fn follow(
+        &mut self,
+        change: &Change,
+        parked: &mut ParkedPulls,
+        cx: &ClusterContext<'_>,
+    ) {
+        let Change::Consumer(new, Some(old)) = change else { return };
+        for server in old.group.peers.iter().filter(|peer| !new.group.has(**peer)) {
+            let consumer = asset(new.account(), &new.stream, Some(&new.name));
+            if let Some(list) = self.kept.get_mut(server).and_then(|kept| kept.remove(&consumer))
+                && (!keeps_pulls(*server, cx) || has_lost_position(new, false))
+            {
+                list.park(&consumer, parked, cx.time);
+            }
+        }
+    }
+
     /// Withdraws this server's copies, because it ends its requests itself.
     pub(crate) fn stop(&mut self, cx: &mut ClusterContext<'_>) {
         if let Some(keeper) = self.keeper.take() {
@@ -194,12 +214,20 @@ impl Kept {
         let requests: usize = pulls.iter().map(|(reply, ..)| size_of::<Pull>() + reply.len()).sum();
         let bytes = size_of::<(Asset, List)>() + names + requests;
 
+        self.remove(&consumer);
         let used = self.bytes_by_account.entry(account.clone()).or_default();
-        *used -= self.lists.remove(&consumer).map_or(0, |list| list.bytes);
         if !pulls.is_empty() && *used + bytes <= MAX_BYTES {
             *used += bytes;
             self.lists.insert(consumer, List { pulls, bytes, until: now + LIFETIME });
         }
+    }
+
+    fn remove(&mut self, consumer: &Asset) -> Option<List> {
+        let list = self.lists.remove(consumer)?;
+        if let Some(used) = self.bytes_by_account.get_mut(&consumer.account) {
+            *used -= list.bytes;
+        }
+        Some(list)
     }
 
     fn expire(&mut self, now: Time) {
@@ -219,15 +247,16 @@ impl Kept {
             // One that was moved or deleted has sent no last report.
             let assigned = cx.meta.assigned_group(&consumer, cx.nodes);
             if assigned.is_some_and(|(group, _)| group.has(server)) {
-                for (reply, messages, bytes) in list.pulls {
-                    parked.park(
-                        consumer.clone(),
-                        reply.as_bytes(),
-                        Wanted { messages, bytes },
-                        cx.time,
-                    );
-                }
+                list.park(&consumer, parked, cx.time);
             }
+        }
+    }
+}
+
+impl List {
+    fn park(self, consumer: &Asset, parked: &mut ParkedPulls, now: Time) {
+        for (reply, messages, bytes) in self.pulls {
+            parked.park(consumer.clone(), reply.as_bytes(), Wanted { messages, bytes }, now);
         }
     }
 }

@@ -390,3 +390,14 @@ fn a_reported_request_is_ended_once_and_not_while_a_newer_one_waits() {
     let ended = ["409 Leadership Change", "408 Request Timeout"].map(|it| status("silent", it));
     assert_eq!(fixture.take_statuses(), ended);
 }
+
+#[test]
+fn a_fetch_is_ended_once_before_a_gap_and_misses_no_message() {
+    let mut fixture = Fixture::new(pull(|_| {}));
+    fixture.publish_many(2);
+    fixture.consumer.expect_gap();
+    fixture.pull("first", WITH_HEARTBEATS);
+    assert_eq!((fixture.take_statuses().len(), fixture.got.len()), (2, 0));
+    fixture.pull("second", WITH_HEARTBEATS);
+    assert_eq!((fixture.take_statuses().len(), fixture.got.len()), (0, 2));
+}

@@ -215,6 +215,11 @@ impl ConsumerEntry {
         self.unsent.as_mut().is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
     }
 
+    /// Records that this ordered consumer has lost its position, so that its client sees a gap.
+    pub fn expect_gap(&mut self) {
+        self.consumer.expect_gap();
+    }
+
     /// Has a follower forget which client a former leader has pinned.
     pub fn forget_pin(&mut self) {
         if self.consumer.is_asleep() {
