@@ -656,7 +656,7 @@ impl Fanout {
             any |= self.forward(stager, account, origin, message, &mut links, &mut *share);
         }
         if message.routed_by().starts_with(b"$JS.A") {
-            any |= self.serve_fallback(stager, account, matched, origin, message, share);
+            any |= self.serve_fallback(stager, account, (matched, any), origin, message, share);
         }
         Delivered { any }
     }

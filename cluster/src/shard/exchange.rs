@@ -53,6 +53,8 @@ pub struct Shared {
     pub(super) refills: Total,
     /// The shards whose writes the disk refuses.
     pub(super) unwritable: Total,
+    /// The shards that have carried out the assignments which they got at the start.
+    pub(super) started: Total,
     pub(super) write_budget: Arc<WriteBudget>,
     pub(super) forwarded: Forwarded,
     /// By shard and peer: how many more of the groups that both servers are in this one leads.
@@ -104,6 +106,7 @@ impl Shared {
             catch_ups: total(),
             refills: total(),
             unwritable: total(),
+            started: total(),
             write_budget: Arc::default(),
             forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),

@@ -105,13 +105,13 @@ impl Cluster {
 pub(crate) struct ClusterState {
     router: Router,
     timers: Timers,
+    held_requests: HeldRequests,
 
     // These work on stream shards.
     assets: Assets,
     hosting: Hosting,
     leadership: Leadership,
     owed_credit: OwedCredit,
-    held_requests: HeldRequests,
     watchers: LeavingWatchers,
     /// The group from which on entries are applied next, so that groups take turns.
     next_to_apply: GroupId,
@@ -183,6 +183,7 @@ impl ServerShard {
     pub fn accounts_changed(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             cluster.hosting.tick_accounts(&mut cluster.assets, &mut cx);
+            cluster.held_requests.start.follow_accounts(&mut cx);
             cx.work.review_traffic_accounts();
         }
     }
@@ -533,6 +534,7 @@ impl ClusterState {
             self.disk_reserve = Some(cx.settings.disk_reserve(cx.engine));
             self.start_meta(cx);
             self.start_membership(cx);
+            self.held_requests.start.follow_accounts(cx);
         }
         Ok(())
     }
@@ -601,8 +603,8 @@ impl ClusterState {
             self.assets.replicas_mut().check(is_settling, cx);
             self.watchers.tick(cx);
             self.assets.replicas_mut().end_pauses(cx.time);
-            self.held_requests.tick(cx);
         }
+        self.held_requests.tick(cx);
     }
 
     /// The router, and the parts that it passes requests to.

@@ -146,6 +146,9 @@ pub fn ack_address(stream: &str, consumer: &str) -> String {
     format!("{ACK_PREFIX}{stream}.{consumer}.")
 }
 
+/// Stands for the [`address`] of every consumer that a server does not know.
+pub const ANY_ADDRESS: &str = ">";
+
 /// The start of a subject that names a consumer: all of a pull request's, and what precedes the
 /// numbers in an acknowledgement of version 1. The consumer's subscription starts the same way.
 #[inline]

@@ -88,7 +88,7 @@ enum Body {
 pub enum Failure {
     /// None was elected in time.
     NoLeader,
-    /// The request cannot wait: too many do, or the consumer's only server is down.
+    /// The request cannot wait: too many do, or the consumer is unknown or its only server down.
     Unavailable,
     /// The consumer no longer exists.
     Deleted,

@@ -170,7 +170,8 @@ pub trait Host {
 
     /// Sets whether clients' messages for a consumer's
     /// [address](crate::consumer::subjects::address) go to [`Target::Fallback`] while no leader
-    /// subscribes to them. A driver without clients ignores it.
+    /// subscribes to them. [`ANY_ADDRESS`](crate::consumer::subjects::ANY_ADDRESS) takes those for
+    /// other addresses that reach nobody at all. A driver without clients ignores it.
     fn set_fallback(&mut self, _account: &str, _address: &str, _is_wanted: bool) {}
 
     /// Sets whether leafnodes are told of interest in a subject even while nobody subscribes to it,

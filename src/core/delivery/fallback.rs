@@ -8,17 +8,17 @@ use crate::core::account::Account;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, Subscription as _};
 use eventloop::Stager;
-use jetstream::consumer::subjects::address;
+use jetstream::consumer::subjects::{ANY_ADDRESS, address};
 use std::sync::Arc;
 
 impl Fanout {
-    /// Gives JetStream a message for a consumer that exists, if the message reaches no leader.
+    /// Gives JetStream a message for a consumer that may exist, if the message reaches no leader.
     /// Returns whether JetStream took it.
     pub(super) fn serve_fallback(
         &mut self,
         stager: &mut Stager,
         account: &Account,
-        matched: &Matches<Arc<Subscription>>,
+        (matched, is_delivered): (&Matches<Arc<Subscription>>, bool),
         origin: &Origin<'_>,
         message: &Message<'_>,
         share: Share<'_>,
@@ -36,7 +36,13 @@ impl Fanout {
             return false;
         }
 
-        let Some(fallback) = account.fallbacks.get(address) else { return false };
+        // An import or a link may have taken the message to a consumer of another JetStream.
+        let may_be_unknown = !is_delivered && matches!(origin.kind, Kind::Client | Kind::Leaf);
+        let fallback = match account.fallbacks.get(address) {
+            None if may_be_unknown => account.fallbacks.get(ANY_ADDRESS.as_bytes()),
+            known => known,
+        };
+        let Some(fallback) = fallback else { return false };
         let Destination::Internal(endpoint) = &fallback.to else { return false };
         endpoint.serve(stager, &fallback, origin, message, share).is_ok()
     }

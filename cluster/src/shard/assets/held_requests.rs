@@ -5,6 +5,9 @@
 //! when a leader has subscribed. A leader that hands over does the same with the pull requests that
 //! wait there. The next leader sees ordinary requests, so it may be a Go server.
 //!
+//! A server that starts does not know its consumers yet. Until it does, its meta shard holds the
+//! requests for any consumer ([`StartFallback`]).
+//!
 //! Invariant: a request is forwarded, ended or parked, once. Those of a consumer are forwarded in
 //! order, and those of an account take at most [`MAX_BYTES`].
 
@@ -18,7 +21,8 @@ use crate::shard::replica::pull_copies::PullCopies;
 use crate::shard::replica::pull_requests::WAKE_SUBJECT;
 use crate::shard::{ClusterContext, Settings};
 use jetstream::consumer::subjects::{
-    ack_address, ack_subscription, addressed_consumer, leader_subscription, next_subscription,
+    ANY_ADDRESS, ack_address, ack_subscription, addressed_consumer, leader_subscription,
+    next_subscription,
 };
 use jetstream::consumer::{Failure, Unserved};
 use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
@@ -48,6 +52,49 @@ pub(crate) struct HeldRequests {
     due: Time,
     pub parked: ParkedPulls,
     pub copies: PullCopies,
+    pub start: StartFallback,
+}
+
+/// Has the meta shard get the requests for unknown consumers, until all stream shards have set
+/// their [`Fallbacks`].
+#[derive(Default)]
+pub(crate) struct StartFallback {
+    /// The accounts in which it is set.
+    accounts: BTreeSet<String>,
+    is_over: bool,
+}
+
+impl StartFallback {
+    /// Sets the fallback in the accounts that were loaded since the last call.
+    pub(crate) fn follow_accounts(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.is_over || !cx.shards.is_meta_shard() {
+            return;
+        }
+        for account in cx.engine.accounts().account_names() {
+            if cx.engine.accounts().is_enabled(&account) && !self.accounts.contains(&account) {
+                cx.out.set_fallback(&account, ANY_ADDRESS, true);
+                self.accounts.insert(account);
+            }
+        }
+    }
+
+    /// Records that this stream shard has started, or ends the fallback when all have.
+    pub(crate) fn check(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.is_over {
+            return;
+        }
+        let started = &cx.shards.shared().started;
+        if !cx.shards.is_meta_shard() {
+            let has_changes = cx.changes.has_queued() || cx.changes.has_blocked();
+            self.is_over = !has_changes && !cx.meta.assignments().is_recovering();
+            started.set(cx.shard.index, usize::from(self.is_over));
+        } else if started.get() == cx.shard.stream_shards().len() || cx.shards.is_disabled() {
+            self.is_over = true;
+            for account in std::mem::take(&mut self.accounts) {
+                cx.out.set_fallback(&account, ANY_ADDRESS, false);
+            }
+        }
+    }
 }
 
 /// Has a shard get the requests that find no leader, for as long as their consumer is assigned.
@@ -244,8 +291,16 @@ impl Held {
 /// Checks that a request for the consumer would reach its leader.
 pub(super) fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure> {
     let name = consumer.consumer.as_deref().ok_or(Failure::Deleted)?;
+    if cx.shards.is_meta_shard() && cx.meta.assignments().is_recovering() {
+        let subject = next_subscription(&consumer.stream, name);
+        let is_led = cx.out.has_literal_interest(&consumer.account, subject.as_bytes());
+        return if is_led { Ok(()) } else { Err(Failure::NoLeader) };
+    }
+
+    // The meta shard holds requests for consumers that may never have existed.
+    let absent = if cx.shards.is_meta_shard() { Failure::Unavailable } else { Failure::Deleted };
     let assigned = cx.meta.assignments().consumer(&consumer.account, &consumer.stream, name);
-    let config = &assigned.ok_or(Failure::Deleted)?.consumer.config;
+    let config = &assigned.ok_or(absent)?.consumer.config;
     let subject = leader_subscription(&consumer.stream, name, config);
     if cx.out.has_literal_interest(&consumer.account, subject.as_bytes()) {
         return Ok(());
@@ -342,6 +397,29 @@ mod tests {
             cluster.mute(&[]);
             cluster.seconds(10);
             assert_eq!(cluster.progress("S.c"), [1, 1, 0], "{subject}");
+        }
+    }
+
+    /// They found no responder, after which nats.go waits for missed heartbeats.
+    #[test]
+    fn requests_wait_while_a_whole_cluster_starts() {
+        for replicas in [1, 3] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({ "num_replicas": replicas, "ack_wait": 600 * SECOND }));
+            cluster.fill(0..2);
+            let first = cluster.fetch("c", 1).pop().expect("a message");
+            cluster.seconds(2);
+            (0..3).for_each(|server| cluster.kill(server, false));
+            (0..3).for_each(|server| cluster.start(server));
+
+            cluster.publish(0, &text(&first.reply), "", "", "+ACK");
+            let known = cluster.pull_at(0, "c", "known", json!({ "batch": 1 }));
+            let unknown = cluster.pull_at(0, "other", "unknown", json!({ "batch": 1 }));
+            cluster.seconds(12);
+            assert_eq!(text(&cluster.take(known).pop().expect("a reply").payload), "1");
+            assert_eq!(statuses(&mut cluster, unknown), ["503"]);
+            assert_eq!(cluster.info_of("S.c")["num_ack_pending"], 1, "R{replicas}");
+            assert!(cluster.tables_with_assets(0).iter().all(|it| it != "fallback of >"));
         }
     }
 }

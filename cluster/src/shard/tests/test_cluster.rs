@@ -151,7 +151,10 @@ impl Router {
         if sent.from.is_none()
             && plain.iter().all(|(_, to)| matches!(to, To::Client(_)))
             && let Some(address) = jetstream::consumer::subjects::address(sent.to.as_bytes())
-            && let Some(shard) = self.fallbacks.get(&(sent.server, text(address)))
+            && let Some(shard) = self.fallbacks.get(&(sent.server, text(address))).or_else(|| {
+                let any = (sent.server, jetstream::consumer::subjects::ANY_ADDRESS.to_owned());
+                self.fallbacks.get(&any).filter(|_| plain.is_empty())
+            })
         {
             plain.push((sent.server, To::Engine(*shard, ClientId::API, Target::Fallback)));
         }
