@@ -258,8 +258,8 @@ impl Consumer {
     fn record_due(&mut self, stream: StreamSequence, now: Timestamp) {
         let Some(wait) = self.ack_wait_of(stream) else { return };
         let Some(first) = self.progress.pending.get(&stream).map(|it| it.sequence) else { return };
-        // Time 0 would mark it as held.
-        let timestamp = now.saturating_sub(wait).max(Timestamp::from_seconds(1));
+        // Time 0 would mark it as held, and a stored state rounds fractions of a second up.
+        let timestamp = Timestamp::from_seconds(now.saturating_sub(wait).seconds().max(1));
         let last_delivery = self.last_delivery;
         self.record_delivered(first, stream, 1, timestamp, now);
         self.last_delivery = last_delivery;

@@ -46,7 +46,9 @@ pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
         for (stream, pending) in state.pending.iter() {
             put_uvarint(&mut out, stream.get().wrapping_sub(floor.stream.get()));
             put_uvarint(&mut out, pending.sequence.get().wrapping_sub(floor.consumer.get()));
-            put_varint(&mut out, base.saturating_sub(pending.timestamp.seconds()));
+            // Rounded up, or an ack wait or the delay of a NAK would end early.
+            let seconds = pending.timestamp.nanos().saturating_add(SECOND - 1).div_euclid(SECOND);
+            put_varint(&mut out, base.saturating_sub(seconds));
         }
     }
 

@@ -385,3 +385,20 @@ fn a_nak_survives_a_restart() {
         assert_eq!(fixture.last_of(1).numbers(), (1, 2, 2, 1), "{nak}");
     }
 }
+
+/// The stored state cut off the fraction of a second.
+#[test]
+fn a_restart_does_not_shorten_the_delay_of_a_nak() {
+    let mut fixture = Fixture::new(pull(|_| {}));
+    fixture.publish_many(1);
+    fixture.pull("inbox", "1");
+    fixture.advance_millis(900);
+    fixture.respond(&fixture.last_of(1), "-NAK 4s");
+
+    let mut fixture = fixture.restarted();
+    fixture.pull("inbox", "1");
+    fixture.advance_millis(3_990);
+    assert!(fixture.got.is_empty());
+    fixture.advance_millis(1_000);
+    assert_eq!(fixture.take_sequences(), [1]);
+}
