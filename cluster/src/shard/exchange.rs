@@ -53,6 +53,8 @@ pub struct Shared {
     pub(super) refills: Total,
     /// The shards whose writes the disk refuses.
     pub(super) unwritable: Total,
+    /// The shards that have carried out the assignments which they got at the start.
+    pub(super) started: Total,
     pub(super) write_budget: Arc<WriteBudget>,
     pub(super) forwarded: Forwarded,
     /// By shard and peer: how many more of the groups that both servers are in this one leads.
@@ -104,6 +106,7 @@ impl Shared {
             catch_ups: total(),
             refills: total(),
             unwritable: total(),
+            started: total(),
             write_budget: Arc::default(),
             forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),
@@ -316,7 +319,10 @@ impl ClusterContext<'_> {
 
         for (shard, part) in parts.into_iter().enumerate().skip(self.shard.first) {
             if !part.is_empty() || origin != Origin::Log {
-                self.shards.command(shard, move |_, cx| cx.take_changes(part, origin));
+                self.shards.command(shard, move |state, cx| {
+                    state.held_requests.follow(&part, cx);
+                    cx.take_changes(part, origin);
+                });
             }
         }
     }

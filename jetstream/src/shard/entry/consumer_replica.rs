@@ -202,6 +202,12 @@ impl ConsumerEntry {
         OpenPull::merge(replies)
     }
 
+    /// The [open requests](ConsumerEntry::open_requests), and those that were dropped while their
+    /// clients were out of reach.
+    pub fn unfinished_requests(&self) -> Vec<OpenPull> {
+        self.consumer.with_lost_requests(self.open_requests())
+    }
+
     /// The operations that a leader proposes. The cluster must propose all, or end the leadership.
     pub fn take_proposals(&mut self) -> Vec<ConsumerOp> {
         self.unsent.as_mut().map(|it| std::mem::take(&mut it.proposals)).unwrap_or_default()
@@ -218,6 +224,11 @@ impl ConsumerEntry {
     /// Whether a pull request has arrived since the last call.
     pub fn take_new_requests(&mut self) -> bool {
         self.unsent.as_mut().is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
+    }
+
+    /// Records that this ordered consumer has lost its position, so that its client sees a gap.
+    pub fn expect_gap(&mut self) {
+        self.consumer.expect_gap();
     }
 
     /// Has a follower forget which client a former leader has pinned.
@@ -315,9 +326,15 @@ impl StreamEntry {
         leads: bool,
         cx: &mut ShardContext<'_>,
     ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
+        // Replicas in memory lose their state at every restart of all, and only an interest stream
+        // tells what they had acknowledged.
+        let is_interest = self.stream.config().retention == RetentionPolicy::Interest;
         let recovers_backlog = leads
-            && self.stream.config().retention == RetentionPolicy::Interest
-            && self.consumers.get(id).is_some_and(|entry| entry.has_run && !entry.has_start());
+            && self.consumers.get(id).is_some_and(|entry| {
+                entry.has_run
+                    && !entry.has_start()
+                    && (is_interest || !entry.consumer.config().mem_storage)
+            });
         let former = &mut self.consumers.get_mut(id).ok_or(StoreError::Closed)?.consumer;
         let created = former.created().to_timestamp();
         let state = former.committed_state().cloned();
@@ -352,7 +369,7 @@ impl StreamEntry {
         let Some(entry) = self.consumers.get_mut(id) else { return };
         let leads = !consumer.is_asleep();
         let is_new = consumer.committed_state().is_none();
-        let requests = entry.open_requests();
+        let requests = entry.unfinished_requests();
 
         consumer.inherit_activity(&entry.consumer);
         let former = std::mem::replace(&mut entry.consumer, consumer);
@@ -681,7 +698,7 @@ impl StreamEntry {
         let former = std::mem::replace(current, builder.build(self.stream.store(), store, state)?);
         self.connect_consumer(id, cx);
         if is_replica {
-            self.end_requests(id, &former.waiting_requests(), cx);
+            self.end_requests(id, &former.with_lost_requests(former.waiting_requests()), cx);
         }
         self.pump_consumer(id, cx);
         Ok(former)
