@@ -32,7 +32,7 @@ struct Requests {
 }
 
 /// A connected client's session.
-pub struct Session {
+pub(crate) struct Session {
     /// The connection.
     pub client: Arc<ClientShared>,
     /// The reactors, which pass messages to the connection.
@@ -59,7 +59,7 @@ pub struct Session {
 impl Session {
     /// Creates the session of a client that accepts packets up to `max_packet_bytes`, and `limit`
     /// unacknowledged ones.
-    pub fn new(
+    pub(crate) fn new(
         client: Arc<ClientShared>,
         reactors: Arc<Reactors>,
         version: Version,
@@ -84,7 +84,7 @@ impl Session {
     }
 
     /// Locks and returns the unacknowledged packets.
-    pub fn deliveries(&self) -> MappedMutexGuard<'_, Deliveries> {
+    pub(crate) fn deliveries(&self) -> MappedMutexGuard<'_, Deliveries> {
         let new = || {
             let limit = self.limit.load(Ordering::Relaxed);
             Box::new(
@@ -97,17 +97,17 @@ impl Session {
     }
 
     /// Whether a packet that needs an acknowledgement was ever sent.
-    pub fn has_deliveries(&self) -> bool {
+    pub(crate) fn has_deliveries(&self) -> bool {
         self.deliveries.lock().is_some()
     }
 
     /// Whether a retained message waits for room in the in-flight window.
-    pub fn has_waiting_retained(&self) -> bool {
+    pub(crate) fn has_waiting_retained(&self) -> bool {
         self.deliveries.lock().as_ref().is_some_and(|it| it.has_waiting_retained())
     }
 
     /// Changes the limit of unacknowledged packets.
-    pub fn set_limit(&self, limit: u16) {
+    pub(crate) fn set_limit(&self, limit: u16) {
         self.limit.store(limit, Ordering::Relaxed);
         if let Some(deliveries) = self.deliveries.lock().as_mut() {
             deliveries.set_limit(limit);
@@ -115,13 +115,13 @@ impl Session {
     }
 
     /// Starts holding back live messages for new subscriptions.
-    pub fn hold(&self) {
+    pub(crate) fn hold(&self) {
         self.held.lock().get_or_insert_default();
     }
 
     /// Holds a packet back and returns `true`, unless holding has ended or the buffer is full.
     /// `retained` is the message's subject if it is also retained.
-    pub fn held(&self, retained: Option<&[u8]>, put: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn held(&self, retained: Option<&[u8]>, put: impl FnOnce(&mut Vec<u8>)) -> bool {
         match &mut *self.held.lock() {
             Some(held) if held.packets.len() < MAX_HELD_BYTES => {
                 let before = held.packets.len();
@@ -137,14 +137,14 @@ impl Session {
     }
 
     /// Whether the retained message of that subject, or a newer one, is held back.
-    pub fn holds_retained(&self, subject: &[u8]) -> bool {
+    pub(crate) fn holds_retained(&self, subject: &[u8]) -> bool {
         let held = self.held.lock();
         held.as_ref().is_some_and(|held| held.retained.contains(subject))
     }
 
     /// Appends the held packets. Hand them over and call again until it returns `false`, which ends
     /// the holding.
-    pub fn take_held(&self, out: &mut Vec<u8>) -> bool {
+    pub(crate) fn take_held(&self, out: &mut Vec<u8>) -> bool {
         let mut held = self.held.lock();
         let Some(waiting) = held.as_mut().filter(|held| !held.packets.is_empty()) else {
             *held = None;
@@ -155,7 +155,7 @@ impl Session {
     }
 
     /// Records a request that JetStream has to confirm, and returns its number.
-    pub fn begin_request(&self) -> u32 {
+    pub(crate) fn begin_request(&self) -> u32 {
         let mut requests = self.requests.lock();
         let number = requests.last.wrapping_add(1);
         requests.last = number;
@@ -164,12 +164,12 @@ impl Session {
     }
 
     /// Records a reply to the request of this number. Returns whether it is the first.
-    pub fn confirm(&self, number: u32) -> bool {
+    pub(crate) fn confirm(&self, number: u32) -> bool {
         self.requests.lock().unconfirmed.remove(&number)
     }
 
     /// Returns the number of the oldest request that is not confirmed.
-    pub fn oldest_unconfirmed(&self) -> Option<u32> {
+    pub(crate) fn oldest_unconfirmed(&self) -> Option<u32> {
         let requests = self.requests.lock();
         // Numbers above the last one are from before they wrapped around.
         let mut older = requests.unconfirmed.range(requests.last.wrapping_add(1)..);
@@ -178,12 +178,12 @@ impl Session {
 
     /// Records that this packet is stored twice and may be acknowledged only after both
     /// confirmations.
-    pub fn await_both(&self, id: u16) {
+    pub(crate) fn await_both(&self, id: u16) {
         self.doubly.lock().push(id);
     }
 
     /// Counts one of the two confirmations of a packet. Returns `true` for the second.
-    pub fn confirm_one_of_two(&self, id: u16) -> bool {
+    pub(crate) fn confirm_one_of_two(&self, id: u16) -> bool {
         let mut doubly = self.doubly.lock();
         match doubly.iter().position(|other| *other == id) {
             Some(at) => {
@@ -198,21 +198,21 @@ impl Session {
 /// The sessions of one account's clients that publish with QoS 1 or 2, by connection id, for
 /// routing JetStream's responses.
 #[derive(Default)]
-pub struct Publishers(RwLock<HashMap<u64, Arc<Session>, ahash::RandomState>>);
+pub(crate) struct Publishers(RwLock<HashMap<u64, Arc<Session>, ahash::RandomState>>);
 
 impl Publishers {
     /// The session of that connection.
-    pub fn get(&self, cid: u64) -> Option<Arc<Session>> {
+    pub(crate) fn get(&self, cid: u64) -> Option<Arc<Session>> {
         self.0.read().get(&cid).cloned()
     }
 
     /// Registers the session of a publishing client.
-    pub fn add(&self, session: &Arc<Session>) {
+    pub(crate) fn add(&self, session: &Arc<Session>) {
         self.0.write().insert(session.client.cid, session.clone());
     }
 
     /// Removes the session of a closed connection.
-    pub fn remove(&self, cid: u64) {
+    pub(crate) fn remove(&self, cid: u64) {
         self.0.write().remove(&cid);
     }
 }
