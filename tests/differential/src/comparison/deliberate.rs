@@ -603,6 +603,39 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "a message that the consumer has skipped does not wait for its ack floor",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let has_skipped = |consumer: &str| {
+                let config = cx.consumer_config(consumer);
+                let name = consumer.trim_start_matches("A.");
+                config["ack_policy"] == "all"
+                    && cx.left["state"][consumer]["num_ack_pending"].as_u64() > Some(0)
+                    && (config["deliver_policy"] == "last_per_subject"
+                        || cx.has_updated(name, "filter_subject")
+                        || cx.has_updated(name, "filter_subjects"))
+            };
+            cx.lacks_only_unneeded(at)
+                && cx.stream_config("A")["retention"] == "interest"
+                && CONSUMERS.into_iter().any(has_skipped)
+        },
+    },
+    Deliberate {
+        sentence: "has lost its state in memory starts again at the time of its creation",
+        effect: Effect::Diverges,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let policy = cx.config(at)["deliver_policy"].as_str();
+            cx.is("restart")
+                && at.has("num_pending")
+                && at.is_left_ahead()
+                && cx.config(at)["mem_storage"] == true
+                && matches!(policy, Some("new" | "last" | "last_per_subject"))
+                && cx.stream_config("A")["retention"] == "interest"
+        },
+    },
+    Deliberate {
         sentence: "An unreplicated consumer releases them after its last initial message",
         effect: Effect::Diverges,
         modes: &[Mode::Replicas],

@@ -145,3 +145,25 @@ fn a_message_expires_without_its_marker_only_at_a_limit() {
         assert_eq!(history.allows(Mode::Go, MESSAGES, 5), is_allowed);
     }
 }
+
+#[test]
+fn skipped_messages_wait_for_the_ack_floor_only_with_policy_all() {
+    for (policy, pending, is_allowed) in
+        [("all", 2, true), ("all", 0, false), ("explicit", 2, false)]
+    {
+        let config = json!({"deliver_policy": "last_per_subject", "ack_policy": policy});
+        let history = History::new(interest(), config)
+            .with("state/A.C", position(4))
+            .with("state/A.C/num_ack_pending", json!(pending));
+        assert_eq!(history.then(ack()).allows(Mode::Go, MESSAGES, 5), is_allowed);
+    }
+}
+
+#[test]
+fn only_a_consumer_in_memory_skips_its_backlog_in_a_go_cluster() {
+    for in_memory in [true, false] {
+        let config = json!({"deliver_policy": "new", "mem_storage": in_memory});
+        let history = History::new(interest(), config).then(restart());
+        assert_eq!(history.allows(Mode::GoCluster, "state/A.C/num_pending", 0), in_memory);
+    }
+}
