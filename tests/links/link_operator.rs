@@ -361,7 +361,11 @@ fn a_stream_stops_reaching_a_leafnode_when_its_activation_expires() {
         sub s L news
         pub A/%Y_user news => s",
     );
-    for (expires, then) in [(now() + 5, "interest A news 1\npub A,B/%X_user news =>"), (0, "")] {
+    let expired = "# A Go hub stops delivering too, but does not withdraw the interest.
+        ours B
+        interest A news 1
+        pub A,B/%X_user news =>";
+    for (expires, then) in [(now() + 5, expired), (0, "")] {
         let base = Base { subject: to.id(), expires, ..Base::default() };
         let body =
             json!({ "subject": "news", "kind": "stream", "type": "activation", "version": 2 });
