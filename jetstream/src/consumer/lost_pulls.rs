@@ -1,6 +1,6 @@
 //! Pull requests that were dropped while their clients may still count on them.
 //!
-//! A client that asks for heartbeats pulls again when its request is ended, when it has reconnected,
+//! A client with heartbeats pulls again when its request is ended, when it has reconnected,
 //! or after it has missed them for half a minute. It does not notice that a leafnode or a gateway
 //! has reconnected, so its request must be ended. After its own reconnect it has the same reply
 //! subject, and would take that status for the end of its new request.

@@ -368,7 +368,7 @@ impl Consumer {
     }
 }
 
-/// The statuses that make the client of a request with heartbeats pull again. nats.go does after the
+/// The statuses that make a client with heartbeats pull again. nats.go does after the
 /// first. nats.js only takes the counts from that one, and pulls after the second.
 pub(super) fn interruption(Wanted { messages, bytes }: Wanted) -> [String; 2] {
     [counts("409 Leadership Change", messages, bytes), counts("408 Request Timeout", 0, 0)]
