@@ -235,6 +235,12 @@ impl Nodes {
         self.iter().filter(|(_, node)| node.is_go && node.jetstream).map(|(peer, _)| peer).collect()
     }
 
+    /// Whether a Go server with JetStream is online under this id. Missing interest in our own
+    /// subjects does not show that: a server that has died is online until the next check.
+    pub(crate) fn is_online_go_server(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| node.online && node.is_go && node.jetstream)
+    }
+
     /// Whether a server is online.
     pub fn is_online(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.online)

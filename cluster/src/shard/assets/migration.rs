@@ -269,9 +269,8 @@ impl Migrations {
         if peer == cx.own {
             return local.current_at().is_some();
         }
-        // A Go server's health may depend on this very consumer. An offline server only looks like one.
-        let is_go = cx.nodes.is_online(peer) && !cx.has_extensions(peer);
-        is_go || self.has_confirmed(local.id(), peer, cx.time)
+        // A Go server's health may depend on this very consumer.
+        cx.nodes.is_online_go_server(peer) || self.has_confirmed(local.id(), peer, cx.time)
     }
 
     fn next_step(

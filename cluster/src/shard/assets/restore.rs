@@ -131,7 +131,7 @@ pub(crate) fn record_restore_point(
         .group
         .peers
         .iter()
-        .any(|peer| *peer != cx.own && cx.nodes.is_online(*peer) && !cx.has_extensions(*peer));
+        .any(|peer| *peer != cx.own && cx.nodes.is_online_go_server(*peer));
     if current.created == restored.created && current.restore_point.is_none() && !has_go_peer {
         let mut new = current.with_group(current.group.clone());
         new.restore_point = restored.restore_point;
