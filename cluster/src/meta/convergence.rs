@@ -685,7 +685,7 @@ mod tests {
                 is_adding: false,
                 has_snapshot: true,
                 servers: &[A, B],
-                silence: &|_| None,
+                silence: &|_| Some(Duration::ZERO),
                 kind: Kind::Stream(&[]),
             })
         };
@@ -712,7 +712,7 @@ mod tests {
                 is_adding: false,
                 has_snapshot: true,
                 servers: &[A, B, C, D],
-                silence: &|_| None,
+                silence: &|_| Some(Duration::ZERO),
                 kind: Kind::Stream(&[]),
             })
         };
