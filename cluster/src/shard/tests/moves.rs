@@ -112,7 +112,7 @@ fn a_stream_avoids_and_leaves_servers_with_an_excluded_tag() {
 /// Old versions recorded no cluster in an assignment; a cluster may also have been renamed since.
 #[test]
 fn a_stream_scales_up_whose_assignment_names_no_cluster_and_moves_from_an_unknown_one() {
-    for cluster in ["", "OLD"] {
+    for (cluster, moves) in [("", false), ("OLD", false), ("OLD", true)] {
         let mut servers = with_messages(TestCluster::new(3), json!({ "num_replicas": 1 }));
         let group = Group { cluster: cluster.to_owned(), ..servers.assigned("S") };
         let stream = servers.meta_of(0).meta.assignments().stream("A", "S").expect("a stream");
@@ -120,8 +120,7 @@ fn a_stream_scales_up_whose_assignment_names_no_cluster_and_moves_from_an_unknow
         servers.publish_as_system(0, "$NRG.P._meta_", "", &update);
         servers.seconds(1);
         assert_eq!(servers.assigned("S").cluster, cluster);
-        if !cluster.is_empty() {
-            assert_eq!(error_code(&servers.try_update("S", json!({ "num_replicas": 3 }))), 10005);
+        if moves {
             servers.edit("S", json!({ "placement": { "cluster": "C" } }));
         }
         servers.edit("S", json!({ "num_replicas": 3 }));
