@@ -458,9 +458,9 @@ mod tests {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", durable("file", false));
-        server.disk().set_read_only(true);
+        server.disk().deny(FILE);
         assert!(server.create_consumer("S", durable("memory", true))["error"].is_object());
-        server.disk().set_read_only(false);
+        server.disk().end_outage();
         server.consumer("S", durable("memory", true));
     }
 
