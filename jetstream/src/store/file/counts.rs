@@ -1,16 +1,16 @@
 //! Counting: states of subjects and filters, pending messages, the stream's detailed and binary
 //! state.
 
-use super::lookup::{Candidate, LOADED_DISCOUNT, last_in_block};
+use super::last_sequences::SubjectEntry;
+use super::lookup::{Candidate, LOADED_DISCOUNT};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::{FileStore, SubjectInfo};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
-use crate::store::error::{StoreError, StoreResult};
+use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::store::read_budget::ReadMeter;
 use crate::store::{MAX_DELETED_LISTED, Pending};
 use crate::types::{LostStreamData, SimpleState, StreamSequence, StreamState};
-use crate::util::work_counter;
 use sublist::stree::SubjectTree;
 
 impl FileStore {
@@ -181,74 +181,6 @@ impl FileStore {
         Ok(count)
     }
 
-    /// The last sequence of every subject that matches, at or below `max`.
-    pub(super) fn last_sequences(
-        &mut self,
-        filters: &[SubjectFilter],
-        max: u64,
-        max_allowed: usize,
-    ) -> StoreResult<Vec<StreamSequence>> {
-        self.check_open()?;
-        let totals = self.totals;
-        if totals.messages == 0 || (max != 0 && max < totals.first.seq) {
-            return Ok(Vec::new());
-        }
-
-        let max = if max == 0 { totals.last.seq } else { max.min(totals.last.seq) };
-        // Filters may be many, and match the same subjects.
-        let Some(filter) = SubjectFilter::union_of(filters) else { return Ok(Vec::new()) };
-        let allowed = if max_allowed == 0 { usize::MAX } else { max_allowed };
-
-        self.meter.walk(&filter, &self.subjects)?;
-        let mut subjects: Vec<Box<[u8]>> = Vec::new();
-        let all = filter.visit(&self.subjects, |subject, _| {
-            work_counter::count(1);
-            subjects.push(subject.into());
-            max < totals.last.seq || subjects.len() <= allowed
-        });
-        if !all {
-            return Err(StoreError::TooManyResults);
-        }
-
-        let mut sequences = Vec::new();
-        for subject in subjects {
-            work_counter::count(1);
-            let Some(last) = self.last_of_subject_to(&subject, max)? else { continue };
-            sequences.push(StreamSequence::new(last));
-            if sequences.len() > allowed {
-                return Err(StoreError::TooManyResults);
-            }
-        }
-
-        sequences.sort_unstable();
-        Ok(sequences)
-    }
-
-    fn last_of_subject_to(&mut self, subject: &[u8], max: u64) -> StoreResult<Option<u64>> {
-        let Some(last) = self.last_of_subject(subject)? else { return Ok(None) };
-        if last <= max {
-            return Ok(Some(last));
-        }
-        let Some(info) = self.subjects.find(subject).copied() else { return Ok(None) };
-
-        let mut position = (self.position_at_or_after(max) + 1).min(self.blocks.len());
-        while position > 0 {
-            position -= 1;
-            let block = &self.blocks[position];
-            if block.index < info.first_block {
-                break;
-            }
-            if block.is_empty() || block.first.seq > max || block.index > info.last_block {
-                continue;
-            }
-            self.load_for_index(position)?;
-            if let Some(seq) = last_in_block(&mut self.blocks[position], subject, max) {
-                return Ok(Some(seq));
-            }
-        }
-        Ok(None)
-    }
-
     /// How many messages are pending for a consumer that starts at `start`.
     pub(super) fn pending(
         &mut self,
@@ -279,20 +211,19 @@ impl FileStore {
         let start_block =
             self.blocks.get(self.position_at_or_after(start)).map_or(0, |block| block.index);
         let mut total = 0;
-        let mut undecided: Vec<Box<[u8]>> = Vec::new();
+        let mut undecided: Vec<SubjectEntry> = Vec::new();
         filter.visit(&self.subjects, |subject, info| {
             match info.last {
                 0 if info.last_block > start_block => total += 1,
                 0 | LAST_BLOCK_IS_BOUND if info.last_block < start_block => {}
-                0 | LAST_BLOCK_IS_BOUND => undecided.push(subject.into()),
+                0 | LAST_BLOCK_IS_BOUND => undecided.push((subject.into(), *info)),
                 last => total += u64::from(last >= start),
             }
             true
         });
 
-        for subject in undecided {
-            total += u64::from(self.last_of_subject(&subject)?.is_some_and(|last| last >= start));
-        }
+        total +=
+            self.resolve_lasts(undecided)?.into_iter().filter(|last| *last >= start).count() as u64;
         Ok(Pending { total, valid_through })
     }
 

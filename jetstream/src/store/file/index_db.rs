@@ -17,6 +17,7 @@
 use std::path::PathBuf;
 
 use super::block::Block;
+use super::last_sequences::SubjectEntry;
 use super::record::{
     CHECKSUM_LEN, Checksum, EMPTY_RECORD_LEN, MAX_RECORD_LEN, MAX_SEQUENCE, NamedHash,
 };
@@ -544,17 +545,14 @@ impl FileStore {
     /// Resolves the last block of each subject for which only a bound is known, because the index
     /// file needs the exact one.
     pub(super) fn pin_last_blocks(&mut self) -> StoreResult<()> {
-        let mut vague: Vec<Box<[u8]>> = Vec::new();
+        let mut vague: Vec<SubjectEntry> = Vec::new();
         self.subjects.iter_ordered(|subject, info| {
             if info.last == LAST_BLOCK_IS_BOUND && info.first_block < info.last_block {
-                vague.push(subject.into());
+                vague.push((subject.into(), *info));
             }
             true
         });
-        for subject in vague {
-            self.last_of_subject(&subject)?;
-        }
-        Ok(())
+        self.resolve_lasts(vague).map(drop)
     }
 }
 

@@ -177,13 +177,13 @@ impl FileStore {
         let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
         let mut excess = 0;
         let mut first_block = u32::MAX;
-        let mut over: Vec<Box<[u8]>> = Vec::new();
+        let mut over: Vec<(u32, Box<[u8]>)> = Vec::new();
         self.subjects.iter_ordered(|subject, info| {
             if info.total > max {
                 excess += info.total - max;
                 first_block = first_block.min(info.first_block);
                 if excess <= max_singly {
-                    over.push(subject.into());
+                    over.push((info.first_block, subject.into()));
                 }
             }
             true
@@ -192,7 +192,9 @@ impl FileStore {
         if excess > max_singly {
             return self.remove_excess(max, excess, first_block);
         }
-        for subject in over {
+        // In the order of the subjects, each would load a block that the one before has evicted.
+        over.sort_unstable();
+        for (_, subject) in over {
             self.enforce_per_subject(&subject)?;
         }
         self.tidy()

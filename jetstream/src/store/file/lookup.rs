@@ -466,7 +466,7 @@ impl FileStore {
         Ok(is_listed)
     }
 
-    /// The last sequence of a subject.
+    /// The last sequence of one subject. For many, use [`FileStore::resolve_lasts`].
     pub(super) fn last_of_subject(&mut self, subject: &[u8]) -> StoreResult<Option<u64>> {
         let Some(info) = self.subjects.find_mut(subject) else { return Ok(None) };
         if info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {

@@ -25,7 +25,7 @@
 //! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space),
 //! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
 //! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
-//! `takeover` (the index of a Go server).
+//! `takeover` (the index of a Go server), `last_sequences` (one search for many subjects).
 
 mod append;
 pub mod archive;
@@ -48,6 +48,7 @@ mod point_read;
 mod highway64;
 pub mod index_db;
 mod index_state;
+mod last_sequences;
 mod limits;
 mod lookup;
 mod maintenance;

@@ -184,6 +184,17 @@ fn check_live(rig: &mut Rig, model: &Model, context: &str) {
     let found = rig.store().subjects_totals(b"").unwrap();
     let found: BTreeMap<Vec<u8>, u64> = found.into_iter().map(|(s, n)| (s.into(), n)).collect();
     assert_eq!(found, totals, "{context}");
+
+    let middle = model.last.div_ceil(2);
+    let mut lasts = BTreeMap::new();
+    for (number, (subject, _)) in model.messages.range(..=middle) {
+        lasts.insert(subject, seq(*number));
+    }
+    let mut lasts = Vec::from_iter(lasts.into_values());
+    lasts.sort_unstable();
+    let listed = rig.store().multi_last_sequences(&[SubjectFilter::All], seq(middle), 0);
+    assert_eq!(listed, Ok(lasts), "{context}: up to {middle}");
+
     for (subject, _) in found {
         let which = SubjectFilter::new(&subject);
         let last = rig.store().load_last(&which).unwrap().unwrap().sequence().get();
@@ -191,7 +202,6 @@ fn check_live(rig: &mut Rig, model: &Model, context: &str) {
         assert_eq!(model.messages.iter().rev().find_map(of), Some(last), "{context}");
         let first = rig.store().filtered_state(StreamSequence::ZERO, &which).unwrap().first.get();
         assert_eq!(model.messages.iter().find_map(of), Some(first), "{context}");
-        let middle = model.last.div_ceil(2);
         let pending = rig.store().num_pending(seq(middle), &which, false).unwrap().total;
         let expected = model.messages.range(middle..).filter_map(of).count() as u64;
         assert_eq!(pending, expected, "{context}: from {middle}");

@@ -1,0 +1,112 @@
+//! Work on many subjects reads each block at most once, however small the cache is.
+
+use super::*;
+
+const KEYS: u64 = 300;
+const BLOCK_BYTES: u64 = 64_000;
+
+/// A bucket with a cache of two blocks. The first values of its keys are scattered over 20 blocks,
+/// and a short second value of each follows them.
+fn bucket() -> Rig {
+    let mut rig = Rig::small(BLOCK_BYTES, |config| config.max_msgs_per_subject = 5);
+    rig.cache_bytes = 2 * BLOCK_BYTES as usize;
+    rig.reopen();
+    for payload in ["x".repeat(4_000), "second".to_owned()] {
+        for number in 0..KEYS {
+            rig.put(&format!("key.{}", number * 37 % KEYS), &payload);
+        }
+    }
+    rig
+}
+
+/// Checks that `query` reads no more than the blocks hold, and a twentieth of that with summaries.
+fn check_reads(prepare: impl Fn(&mut Rig), query: impl Fn(&mut Rig)) {
+    for has_summaries in [false, true] {
+        let mut rig = bucket();
+        if has_summaries {
+            rig.sum_up();
+        }
+        prepare(&mut rig);
+        rig.unload();
+
+        let (stored, _) = rig.store().utilization().unwrap();
+        let allowed = if has_summaries { stored / 20 } else { stored };
+        let read = rig.bytes_read_by(&query);
+        assert!(read <= allowed, "{read} of {stored} bytes, summaries: {has_summaries}");
+    }
+}
+
+fn lasts(rig: &mut Rig, max: u64) -> Vec<u64> {
+    let found = rig.store().multi_last_sequences(&[filter("key.*")], seq(max), 0).unwrap();
+    found.iter().map(|it| it.get()).collect()
+}
+
+fn remove_second_values(rig: &mut Rig) {
+    for number in KEYS + 1..=2 * KEYS {
+        assert!(rig.remove(number));
+    }
+}
+
+/// A direct get with `multi_last` and `up_to_seq` asks this, and so does a `last_per_subject`
+/// consumer that is restored amid its initial values. Each key once had its own pass.
+#[test]
+fn the_last_values_up_to_a_sequence() {
+    for max in [100, KEYS, KEYS + 100] {
+        let query = |rig: &mut Rig| {
+            assert_eq!(lasts(rig, max), Vec::from_iter(max.saturating_sub(KEYS) + 1..=max));
+        };
+        check_reads(|_| {}, query);
+        check_reads(Rig::reopen, query);
+    }
+}
+
+#[test]
+fn an_earlier_value_is_not_remembered_as_the_last() {
+    let mut rig = bucket();
+    for max in [100, KEYS, KEYS + 10, KEYS + 200] {
+        rig.reopen();
+        lasts(&mut rig, max);
+        assert_eq!(lasts(&mut rig, 0), Vec::from_iter(KEYS + 1..=2 * KEYS), "{max}");
+    }
+}
+
+#[test]
+fn a_search_ends_with_its_last_subject_or_at_too_many_results() {
+    let mut rig = bucket();
+    for (subjects, expected) in
+        [("key.*", Err(StoreError::TooManyResults)), ("key.263", Ok(vec![seq(KEYS)]))]
+    {
+        rig.unload();
+        let read = rig.bytes_read_by(|rig| {
+            let found = rig.store().multi_last_sequences(&[filter(subjects)], seq(KEYS), 10);
+            assert_eq!(found, expected);
+        });
+        assert!(read <= BLOCK_BYTES, "{subjects}: {read} bytes");
+    }
+}
+
+#[test]
+fn keys_whose_last_values_were_removed() {
+    check_reads(remove_second_values, |rig| assert_eq!(lasts(rig, 0), Vec::from_iter(1..=KEYS)));
+    check_reads(remove_second_values, |rig| {
+        let pending = rig.store().num_pending(seq(101), &filter("key.*"), true).unwrap();
+        assert_eq!(pending.total, KEYS - 100);
+    });
+    // Each index file needs this.
+    check_reads(remove_second_values, |rig| {
+        rig.store().pin_last_blocks().unwrap();
+        assert!(rig.store().subjects.values().all(|info| info.first_block == info.last_block));
+    });
+}
+
+#[test]
+fn a_lowered_history() {
+    let mut rig = bucket();
+    rig.unload();
+    let (stored, _) = rig.store().utilization().unwrap();
+    let config = StreamConfig { max_msgs_per_subject: 1, ..rig.config.clone() };
+    let now = rig.time();
+    let read = rig.bytes_read_by(|rig| rig.store().update_config(config, now).unwrap());
+    assert!(read < stored + BLOCK_BYTES, "{read} of {stored} bytes");
+    assert_eq!(rig.shape(), (KEYS, KEYS + 1, 2 * KEYS));
+}
