@@ -5,6 +5,7 @@
     benches/start_time.py target/release/nats-server --gigabytes 10
     benches/start_time.py target/release/nats-server --keys 5000000
     benches/start_time.py target/release/nats-server --keys 2500000 --size 4000 --overwrite 20
+    benches/start_time.py target/release/nats-server --keys 5000000 --size 256 --overwrite 20
     benches/start_time.py target/release/nats-server --gigabytes 10 --ttl 24h
 
 The kill follows the filling at once. Bytes read are `rchar`, which includes the page cache. A server may put off work

@@ -69,6 +69,11 @@ impl BlockCache {
         }
     }
 
+    /// The store's `cache_bytes`.
+    pub(super) fn configured_bytes(&self) -> usize {
+        self.configured_bytes
+    }
+
     /// Whether all blocks together could stay loaded.
     pub(super) fn fits(&self, blocks: &VecDeque<Block>) -> bool {
         let room = self.configured_bytes as u64;

@@ -314,7 +314,7 @@ impl FileStore {
 
     /// The timestamp and TTL of a live message, from the summary if its block has one.
     fn time_and_ttl(&mut self, seq: u64, position: usize) -> StoreResult<(i64, MessageTtl)> {
-        if self.maintenance.summaries.has(self.blocks[position].index) {
+        if self.maintenance.summaries.is_available(self.blocks[position].index) {
             self.load_outlines(position)?;
         }
         if let Some(outline) = self.blocks[position].listed(seq) {

@@ -137,6 +137,8 @@ pub(super) fn numbers_of(entries: &[DirEntry], suffix: &str) -> Vec<u32> {
 #[derive(Debug)]
 pub(super) struct BlockContent {
     pub data: Bytes,
+    /// The length of the file, which may be compressed.
+    pub file_len: u64,
     pub compressed: bool,
     /// Decompression stopped here; `data` is what came before.
     pub damage: Option<CompressionError>,
@@ -168,9 +170,11 @@ pub(super) fn read_block(
 
 /// Decompresses what was read from a block file, if it is compressed.
 pub(super) fn open_content(data: Vec<u8>, hash: &NamedHash) -> BlockContent {
+    let file_len = data.len() as u64;
     if !compression::has_block_header(&data) || Record::read(&data, hash).is_ok() {
         return BlockContent {
             data: Bytes::from(data),
+            file_len,
             compressed: false,
             damage: None,
             missing: 0,
@@ -185,7 +189,13 @@ pub(super) fn open_content(data: Vec<u8>, hash: &NamedHash) -> BlockContent {
             .saturating_sub(salvaged.data.len() as u64)
             .max(1),
     };
-    BlockContent { data: salvaged.data.into(), compressed: true, damage: salvaged.damage, missing }
+    BlockContent {
+        data: salvaged.data.into(),
+        file_len,
+        compressed: true,
+        damage: salvaged.damage,
+        missing,
+    }
 }
 
 /// Replaces a block file as a whole. The new content is durable before it gets the block's name;

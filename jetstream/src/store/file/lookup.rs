@@ -554,7 +554,7 @@ impl FileStore {
                 continue;
             }
 
-            self.load_block(position)?;
+            self.load_outlines(position)?;
             let block = &self.blocks[position];
             // Times of messages rise with their sequences, apart from steps of the clock.
             let (mut low, mut high) = (block.first.seq, block.last.seq + 1);

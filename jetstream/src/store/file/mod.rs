@@ -24,8 +24,9 @@
 //! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
 //! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space),
 //! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
-//! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
-//! `takeover` (the index of a Go server), `last_sequences` (one search for many subjects).
+//! `summary`, `message_table`, `summary_file`, `summary_cache`, `summaries` (what recovery reads
+//! instead of a block), `takeover` (the index of a Go server), `last_sequences` (one search for
+//! many subjects).
 
 mod append;
 pub mod archive;
@@ -73,6 +74,7 @@ mod subject_index;
 mod subject_totals;
 mod summaries;
 mod summary;
+mod summary_cache;
 mod summary_file;
 mod surcharge;
 mod sync;

@@ -114,6 +114,8 @@ impl Source<'_> {
         let content = read_block(self.disk, &path, key.as_ref(), &hash).ok()?;
         let mut findings = Findings::default();
         let mut scan = BlockScan::new(&content.data, number, hash.clone(), Mark::default());
+        let cache = self.summaries.cache_for_scan(number);
+        scan.outlines = cache.is_some().then(Vec::new);
         scan_verified(&content.data, &hash, &mut |item| scan.take(item, &mut findings));
         scan.finish(&mut findings);
         if !scan.is_ordinary() || content.damage.is_some() {
@@ -121,8 +123,15 @@ impl Source<'_> {
         }
 
         totals.add(&scan.subjects, number);
-        let mut block = scan.block;
-        describe(&mut block, &content, key);
+        describe(&mut scan.block, &content, key);
+        let (block, findings) = match cache {
+            Some(cache) => {
+                let summary = Summary::new(scan, findings, content.file_len);
+                summary.keep_in(cache);
+                summary.into_parts()
+            }
+            None => (scan.block, findings),
+        };
         Some(ScannedBlock { block, findings, is_from_summary: false })
     }
 }
@@ -188,6 +197,7 @@ impl FileStore {
                 }
                 read => {
                     miscounted |= read.is_some();
+                    self.maintenance.summaries.evict(*number);
                     self.recover_block(*number, is_last, before, &mut findings, &totals)?;
                 }
             }

@@ -172,6 +172,7 @@ impl FileStore {
         self.finish_purge()?;
         let entries = self.list_files(&self.paths.msgs)?;
         let numbers = self.record_listing(&entries);
+        self.start_caching_summaries(numbers.len());
 
         let mut unused_summaries = Vec::new();
         match self.recover_from_index(&numbers) {
@@ -643,6 +644,7 @@ impl FileStore {
             block.file = None;
         }
         self.cache.forget_windows();
+        self.stop_caching_summaries();
 
         self.expiry.disarm();
         self.arm_after_open(now);

@@ -26,6 +26,7 @@ use super::message_table::MessageTable;
 use super::rebuild::Source;
 use super::record::{NamedHash, trailing_checksum};
 use super::summary::Summary;
+use super::summary_cache::SummaryCache;
 use super::summary_file::{self, Part};
 use crate::disk::{DirEntry, if_exists, remove_file_if_exists, write_new};
 use crate::store::error::{StoreError, StoreResult};
@@ -50,6 +51,8 @@ pub(super) struct Summaries {
     backlog_paused_until: Option<i64>,
     /// Blocks whose summaries could not be written.
     postponed: BTreeSet<u32>,
+    /// Exists only while the store is opened.
+    cache: Option<Box<SummaryCache>>,
 }
 
 impl Summaries {
@@ -61,6 +64,27 @@ impl Summaries {
     /// Whether a block may have a summary file.
     pub(super) fn has(&self, index: u32) -> bool {
         self.on_disk.contains(&index)
+    }
+
+    /// Whether a block may have a summary, in a file or in memory.
+    pub(super) fn is_available(&self, index: u32) -> bool {
+        self.has(index) || self.cached(index, Part::Head).is_some()
+    }
+
+    /// The cache, if it wants a summary of this block from its scan.
+    pub(super) fn cache_for_scan(&self, index: u32) -> Option<&SummaryCache> {
+        self.cache.as_deref().filter(|cache| !self.has(index) && cache.wants_scans())
+    }
+
+    /// Forgets what the cache has of a block.
+    pub(super) fn evict(&self, index: u32) {
+        if let Some(cache) = &self.cache {
+            cache.remove(index);
+        }
+    }
+
+    fn cached(&self, index: u32, part: Part) -> Option<Bytes> {
+        self.cache.as_ref()?.get(index, part)
     }
 
     /// The blocks that may have a summary file, ascending.
@@ -75,6 +99,7 @@ impl Summaries {
 
     /// Forgets a block whose files the caller removes.
     pub(super) fn forget_block(&mut self, index: u32) {
+        self.evict(index);
         self.on_disk.remove(&index);
         self.closed.remove(&index);
         self.backlog.remove(&index);
@@ -106,14 +131,30 @@ impl Source<'_> {
     ) -> io::Result<Option<Summary>> {
         let hash = NamedHash::for_block(self.stream, number);
         let block = Block::new(number, hash, key, Mark::default());
-        let head = summary_file::read(self.disk, &self.paths.summary(number), Part::Head, &block)?;
+        let head = self.read_part(Part::Head, &block)?;
         Ok(head.and_then(|head| Summary::decode(&head, block)))
+    }
+
+    /// The content of a part of a block's summary. Returns `None` if it is not valid.
+    fn read_part(&self, part: Part, block: &Block) -> io::Result<Option<Vec<u8>>> {
+        if let Some(packed) = self.summaries.cached(block.index, part) {
+            return Ok(summary_file::decompress(&packed));
+        }
+
+        let path = self.paths.summary(block.index);
+        let Some(packed) = summary_file::read(self.disk, &path, part, block)? else {
+            return Ok(None);
+        };
+        if let Some(cache) = &self.summaries.cache {
+            cache.insert(block.index, part, &packed);
+        }
+        Ok(summary_file::decompress(&packed))
     }
 
     /// The summary of a block, if it has one that agrees with its file. In any other case, errors
     /// included, the caller reads the block itself.
     pub(super) fn summary_of(&self, number: u32, key: Option<&AssetKey>) -> Option<Summary> {
-        if !self.summaries.has(number) {
+        if !self.summaries.is_available(number) {
             return None;
         }
         let summary = self.read_summary(number, key.cloned()).ok()??;
@@ -122,12 +163,29 @@ impl Source<'_> {
 }
 
 impl FileStore {
+    /// Keeps summaries in memory for the recovery of a store with so many blocks. A small one stays
+    /// loaded instead, and a log has no tables.
+    pub(super) fn start_caching_summaries(&mut self, blocks: usize) {
+        if !self.is_log && blocks >= self.maintenance.summaries.min_blocks {
+            let cache = SummaryCache::new(&self.config, self.cache.configured_bytes());
+            self.maintenance.summaries.cache = Some(Box::new(cache));
+        }
+    }
+
+    /// Frees those summaries and all tables. That of the last block would lack new messages.
+    pub(super) fn stop_caching_summaries(&mut self) {
+        self.maintenance.summaries.cache = None;
+        for block in &mut self.blocks {
+            block.table = None;
+        }
+    }
+
     /// Makes [`Block::outline`] know all live messages of a block. Loads the block itself only if
     /// it has no valid table.
     pub(super) fn load_outlines(&mut self, position: usize) -> StoreResult<()> {
         let block = self.blocks.get(position).ok_or(StoreError::NoMessageBlock)?;
         if block.table.is_none() {
-            if block.is_loaded() || !self.maintenance.summaries.has(block.index) {
+            if block.is_loaded() || !self.maintenance.summaries.is_available(block.index) {
                 return self.load_block(position);
             }
             self.meter.spend_slowly(block.raw_len / LOADED_DISCOUNT)?;
@@ -162,8 +220,7 @@ impl FileStore {
     /// The table of a block's valid summary. Without one, also after an error, the caller reads
     /// the block itself.
     fn read_table(&self, summary: &Summary, block: &Block) -> Option<MessageTable> {
-        let path = self.paths.summary(block.index);
-        let content = summary_file::read(self.disk.as_ref(), &path, Part::Table, block).ok()??;
+        let content = self.source().read_part(Part::Table, block).ok()??;
         summary.decode_table(&content).filter(|table| table.covers(block))
     }
 
@@ -261,6 +318,13 @@ impl FileStore {
 
     /// Durably removes the summaries of these blocks. Call this before their files change.
     pub(super) fn discard_summaries(&mut self, blocks: &[u32]) -> StoreResult<()> {
+        for &index in blocks {
+            self.maintenance.summaries.evict(index);
+            if let Some(position) = self.position_of_block(index) {
+                self.blocks[position].table = None;
+            }
+        }
+
         let summaries = &self.maintenance.summaries;
         let present = Vec::from_iter(blocks.iter().copied().filter(|index| summaries.has(*index)));
         if present.is_empty() {
@@ -277,9 +341,6 @@ impl FileStore {
         for index in present {
             self.maintenance.summaries.on_disk.remove(&index);
             self.maintenance.summaries.backlog.insert(index);
-            if let Some(position) = self.position_of_block(index) {
-                self.blocks[position].table = None;
-            }
         }
         Ok(())
     }

@@ -24,9 +24,11 @@ use super::index_db::{IndexFile, IndexedBlock, IndexedSubject, IndexedSubjects};
 use super::message_table::MessageTable;
 use super::point_read::Marks;
 use super::record::{CHECKSUM_LEN, MAX_SEQUENCE};
-use super::summary_file;
+use super::summary_cache::SummaryCache;
+use super::summary_file::{self, Part};
 use crate::disk::{Disk, OpenMode, read_full_at};
 use crate::store::RandomSource;
+use crate::util::s2;
 use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 
 const VERSION: u8 = 3;
@@ -115,27 +117,39 @@ impl Summary {
     }
 
     /// The content of the summary's file; `None` if it is too long to be worth writing.
-    pub(super) fn seal(self, random: &mut dyn RandomSource) -> Option<Vec<u8>> {
-        let Summary { file_len, block, findings, subjects, marks, table } = self;
+    pub(super) fn seal(&self, random: &mut dyn RandomSource) -> Option<Vec<u8>> {
+        let head = self.encode_head();
+        summary_file::build(&head, self.table.as_deref(), &self.block, self.file_len, random)
+    }
+
+    /// Puts a new summary into `cache` instead of a file.
+    pub(super) fn keep_in(&self, cache: &SummaryCache) {
+        let Some(table) = &self.table else { return };
+        // The head comes last, so that a cache that gets full has none without its table.
+        cache.insert(self.block.index, Part::Table, &s2::encode_block(table));
+        cache.insert(self.block.index, Part::Head, &s2::encode_block(&self.encode_head()));
+    }
+
+    fn encode_head(&self) -> Vec<u8> {
+        let Summary { file_len, block, findings, subjects, marks, .. } = self;
         let compressed = if block.sealed { COMPRESSED } else { 0 };
         let without_ids = if block.is_without_ids { WITHOUT_IDS } else { 0 };
         let mut out = vec![VERSION, compressed | without_ids];
-        for number in [file_len, block.raw_len, block.file_first, findings.last.seq] {
+        for number in [*file_len, block.raw_len, block.file_first, findings.last.seq] {
             put_uvarint(&mut out, number);
         }
         put_varint(&mut out, findings.last.timestamp);
 
         put_uvarint(&mut out, findings.tombstones.len() as u64);
         let mut previous = Mark::default();
-        for Tombstone { seq, timestamp, .. } in findings.tombstones {
+        for &Tombstone { seq, timestamp, .. } in &findings.tombstones {
             put_varint(&mut out, seq.wrapping_sub(previous.seq) as i64);
             put_varint(&mut out, timestamp.wrapping_sub(previous.timestamp));
             previous = Mark { seq, timestamp };
         }
         marks.encode(&mut out);
-        out.extend(index_of(&block, subjects).encode());
-
-        summary_file::build(&out, table.as_deref(), &block, file_len, random)
+        out.extend(index_of(block, subjects.clone()).encode());
+        out
     }
 
     /// Decodes the head of a summary file into a new `block`. Returns `None` if it is of another

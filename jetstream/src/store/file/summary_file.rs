@@ -24,7 +24,7 @@ const MAX_ALLOWED_BYTES: u64 = MAX_BLOCK_SIZE / 4;
 const MAX_CONTENT_BYTES: usize = MAX_BLOCK_SIZE as usize;
 
 /// A part of a summary file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Part {
     /// The [`Summary`](super::summary::Summary) itself.
     Head,
@@ -53,8 +53,8 @@ pub(super) fn build(
     Some(file)
 }
 
-/// Reads the content of one part. Returns `None` if it is absent, torn, damaged, or not made with
-/// the hash and key of `block`.
+/// Reads one part for [`decompress`]. Returns `None` if it is absent, torn, damaged, or not made
+/// with the hash and key of `block`.
 pub(super) fn read(
     disk: &dyn Disk,
     path: &Path,
@@ -105,12 +105,13 @@ fn open(stored: &[u8], block: &Block) -> Option<Vec<u8>> {
         return None;
     }
     match &block.key {
-        None => decompress(sealed),
-        Some(key) => decompress(&key.open(sealed).ok()?),
+        None => Some(sealed.to_vec()),
+        Some(key) => key.open(sealed).ok(),
     }
 }
 
-fn decompress(packed: &[u8]) -> Option<Vec<u8>> {
+/// The content of a part; `None` if it is invalid or too long.
+pub(super) fn decompress(packed: &[u8]) -> Option<Vec<u8>> {
     let (len, _) = minlz::decode_len(packed).ok()?;
     if len > MAX_CONTENT_BYTES {
         return None;

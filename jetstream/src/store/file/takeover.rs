@@ -67,6 +67,7 @@ impl FileStore {
             {
                 next = seq + 1;
                 if seq < listed.first_seq || listed.deleted.contains(seq) {
+                    self.load_outlines(position)?;
                     self.take_out(seq, Removal::Limit)?;
                 }
             }

@@ -197,6 +197,73 @@ fn the_metadata_of_all_messages() {
     Rig::each(BLOCK_BYTES, |_| {}, check);
 }
 
+/// The bytes of the files in the message directory whose names end like this.
+fn size_of_files(rig: &Rig, suffix: &str) -> u64 {
+    rig.files(suffix).iter().map(|name| rig.read_file(name).len() as u64).sum()
+}
+
+/// The keys are a large part of such a bucket, and each pass of recovery once read them again.
+#[test]
+fn a_bucket_of_small_values_reads_each_summary_and_its_last_block_once() {
+    let mut rig = Rig::small(BLOCK_BYTES, |config| config.max_msgs_per_subject = 1);
+    let mut random = TestRandom(1);
+    for _ in 0..4_000 {
+        rig.put(&format!("user.{}", random.below(15_000)), &"x".repeat(256));
+    }
+    rig.put_many("user.0", 2);
+    rig.sum_up();
+    let state = rig.state();
+    let once = size_of_files(&rig, ".fss") + rig.store().blocks.back().unwrap().raw_len;
+
+    rig.cache_bytes = 100_000;
+    let read = rig.bytes_read_by(Rig::kill_after_sync);
+    assert!(read < once + 5_000, "{read} bytes instead of {once}");
+    assert_eq!(rig.state(), state);
+
+    // The stream then looks for the start of its duplicate window.
+    let read = rig.bytes_read_by(|rig| {
+        assert_eq!(rig.store().sequence_from_time(state.first_time), Ok(state.first_seq));
+    });
+    assert!(read < BLOCK_BYTES / 4, "{read} bytes");
+}
+
+/// Tombstones, TTLs, sources and the limit per subject each had all blocks read again.
+#[test]
+fn a_stream_without_summaries_reads_each_block_once() {
+    let edit = |config: &mut StreamConfig| {
+        add_sources(config);
+        config.allow_msg_ttl = true;
+        config.max_msgs_per_subject = 1;
+    };
+    Rig::each(BLOCK_BYTES, edit, |rig| {
+        fill(rig, MESSAGES, |it| format!("Nats-TTL: 1h\r\nNats-Stream-Source: A {it} > > key"));
+        for number in (1..MESSAGES).step_by(15) {
+            assert!(rig.remove(number));
+        }
+        for key in (5..MESSAGES).step_by(15) {
+            rig.put_many(&format!("key.{key}"), 2);
+        }
+        rig.sum_up();
+        rig.store().sync().unwrap();
+        for name in rig.files(".fss") {
+            rig.disk.remove_file(&rig.file(&name)).unwrap();
+        }
+        let (state, stored) = (rig.state(), size_of_files(rig, ".blk"));
+
+        // The summaries in memory get no room, too little, and enough.
+        let [none, some, all] = [0, 500, 100_000].map(|cache_bytes| {
+            rig.close_roughly();
+            rig.cache_bytes = cache_bytes;
+            let read = rig.bytes_read_by(Rig::open);
+            assert_eq!(rig.state(), state);
+            (read, rig.timers_and_sources())
+        });
+        assert!(all.0 < stored + BLOCK_BYTES / 4, "{} of {stored} bytes", all.0);
+        assert!(some.0 > all.0);
+        assert_eq!([&some.1, &all.1], [&none.1; 2]);
+    });
+}
+
 /// One random call. It may fail, by a crash or for a message that is gone.
 fn step(rig: &mut Rig, random: &mut TestRandom) {
     let pick = 1 + random.below(rig.shape().2);

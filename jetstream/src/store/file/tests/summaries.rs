@@ -22,6 +22,10 @@ impl Rig {
         let recover_without = |removed: &[PathBuf]| {
             let mut copy = self.fork(1);
             removed.iter().for_each(|path| copy.disk.remove_file(path).unwrap());
+            if !removed.is_empty() {
+                // Nor may this copy sum up its blocks in memory.
+                copy.summaries_from = usize::MAX;
+            }
             copy.open();
             let blocks = Vec::from_iter(copy.store().blocks.iter().map(|it| {
                 (
@@ -55,7 +59,8 @@ impl Rig {
     /// A part of a block's summary, if that can be read without a key.
     fn summary_part(&self, number: u32, part: Part) -> Option<Vec<u8>> {
         let path = self.file(&format!("{number}{SUMMARY_SUFFIX}"));
-        summary_file::read(&self.disk, &path, part, &new_block(number)).ok()?
+        let packed = summary_file::read(&self.disk, &path, part, &new_block(number)).ok()??;
+        summary_file::decompress(&packed)
     }
 
     /// Replaces a part of a block's summary, with a correct checksum.
