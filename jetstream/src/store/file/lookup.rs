@@ -169,6 +169,9 @@ impl FileStore {
             let Some((seq, position)) = self.find_previous(filter, start)? else {
                 return Ok(Lookup::Exhausted(StreamSequence::new(self.totals.first.seq)));
             };
+            if self.is_read_backwards(position, seq) {
+                self.load_block(position)?;
+            }
             match self.read_message(seq, position) {
                 Ok(message) => return Ok(Lookup::Found(message)),
                 Err(StoreError::CorruptMessage { .. }) => start = seq - 1,

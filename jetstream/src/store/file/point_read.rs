@@ -137,6 +137,13 @@ impl FileStore {
             || self.cache.find(block.index, seq, self.now).is_some()
     }
 
+    /// Whether a reader that goes backwards should load the block for `seq`. Windows only reach
+    /// forward, and single reads never have a block loaded if the stream exceeds the cache.
+    pub(super) fn is_read_backwards(&self, position: usize, seq: u64) -> bool {
+        self.blocks.get(position).is_some_and(|it| it.is_cold() && seq < it.marks.last_read)
+            && !self.cache.fits(&self.blocks)
+    }
+
     /// Whether reading `seq` continues an earlier read.
     fn is_sequential(&self, block: &Block, seq: u64) -> bool {
         let last_read = block.marks.last_read;

@@ -264,6 +264,24 @@ fn a_stream_without_summaries_reads_each_block_once() {
     });
 }
 
+/// Without summaries, the search for a source does this. Each message once cost a read of 16 KiB.
+#[test]
+fn a_backward_walk_reads_little_more_than_the_blocks() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    rig.cache_bytes = 100_000;
+    rig.reopen();
+    fill(&mut rig, 2, plain);
+    rig.unload();
+
+    let read = rig.bytes_read_by(|rig| {
+        for number in (1..=MESSAGES).rev() {
+            let found = rig.store().load_previous(&SubjectFilter::All, seq(number)).unwrap();
+            assert_eq!(found.found().unwrap().sequence(), seq(number));
+        }
+    });
+    assert!(read < size_of_files(&rig, ".blk") * 3 / 2, "{read} bytes");
+}
+
 /// One random call. It may fail, by a crash or for a message that is gone.
 fn step(rig: &mut Rig, random: &mut TestRandom) {
     let pick = 1 + random.below(rig.shape().2);
