@@ -75,9 +75,7 @@ impl ConsumerOp {
             ConsumerOp::Acked { consumer, stream } => {
                 let _ = store.update_acks(*consumer, *stream);
             }
-            ConsumerOp::Dropped(stream) => {
-                store.remove_pending(*stream);
-            }
+            ConsumerOp::Dropped(stream) => store.drop_unacknowledged(*stream),
             ConsumerOp::Run { run, next } => {
                 // A replay may meet a later state, about which this says nothing.
                 if store.state().is_ok_and(|state| state.delivered.stream < *next) {

@@ -75,7 +75,8 @@ impl Consumer {
     }
 
     /// Ends the run before the consumer passes jobs under other filters. The replicas need not
-    /// know: their position moves only with the next delivery, which begins a new run.
+    /// know: their position moves only with the next delivery, which begins a new run, and a
+    /// [`ConsumerOp::Dropped`] takes its job out of the old one.
     pub(super) fn end_run_of_other_filters(&mut self) {
         let run = self.store.run().filter(|run| run.filters == self.filter_digest);
         self.store.set_run(run);

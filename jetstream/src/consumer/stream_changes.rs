@@ -245,7 +245,7 @@ impl Consumer {
         if is_replica && self.retention == RetentionPolicy::WorkQueue {
             // The jobs of a former filter are still stored, and must not count as acknowledged.
             for &job in gone.iter().filter(|job| !is_gone(turn.store, **job)) {
-                self.store.remove_pending(job);
+                self.store.drop_unacknowledged(job);
                 self.propose(ConsumerOp::Dropped(job));
             }
         }

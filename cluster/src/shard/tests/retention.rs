@@ -143,3 +143,24 @@ fn a_purge_of_the_new_filter_leaves_the_pending_jobs_of_the_former() {
         cluster.call_ok("STREAM.PURGE.S", json!({ "filter": "s.a" }));
     });
 }
+
+/// The replicas still had the run of the first filter, and took the forgotten jobs for acknowledged.
+#[test]
+fn jobs_that_a_purge_made_a_consumer_forget_stay_when_their_filter_returns() {
+    for (max_deliver, seconds) in [(-1, 0), (1, 6)] {
+        check("workqueue", &["0", "1", "2"], |cluster| {
+            let config =
+                |filter: &str| json!({ "filter_subject": filter, "max_deliver": max_deliver });
+            add_impatient(cluster, config("s.a"));
+            cluster.fill(0..3);
+            cluster.send("s.b", "", "b");
+            assert_eq!(cluster.fetch("c", 3).len(), 3);
+            cluster.seconds(seconds);
+
+            add_impatient(cluster, config("s.b"));
+            cluster.call_ok("STREAM.PURGE.S", json!({ "filter": "s.b" }));
+            cluster.seconds(1);
+            add_impatient(cluster, config("s.a"));
+        });
+    }
+}

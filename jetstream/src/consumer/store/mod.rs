@@ -229,6 +229,14 @@ impl ConsumerStore {
         self.changed(removed.is_some() || was_redelivered, removed)
     }
 
+    /// Forgets an unacknowledged message that the stream may still have. The run then begins after
+    /// it, or it would prove an acknowledgement.
+    pub(super) fn drop_unacknowledged(&mut self, stream: StreamSequence) {
+        self.remove_pending(stream);
+        let rest = self.run().map(|run| DeliveryRun { first: run.first.max(stream.next()), ..run });
+        self.set_run(rest);
+    }
+
     /// Moves the last delivery and the floor forward, and forgets the pending messages up to that
     /// floor.
     pub fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {

@@ -22,7 +22,7 @@ fn reset(fixture: &mut Fixture, body: &str) -> String {
     text(&json)
 }
 
-fn purge(fixture: &mut Fixture, subject: &str, below: u64, keep: u64) {
+pub(super) fn purge(fixture: &mut Fixture, subject: &str, below: u64, keep: u64) {
     let filter = SubjectFilter::new(subject);
     let request = PurgeRequest { filter, below: below.into(), keep };
     fixture.store.purge_matching(&request).expect("purged");

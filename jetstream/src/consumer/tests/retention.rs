@@ -144,10 +144,20 @@ fn message_that_is_acknowledged_and_removed_does_not_count_twice() {
     assert_eq!(fixture.info().num_ack_pending, 1);
 }
 
-/// Tries every history of five steps.
 #[test]
 fn a_state_proves_no_acknowledgement_that_was_not_sent() {
-    const STEPS: u32 = 6;
+    check_proofs(false);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_committed_state_proves_no_acknowledgement_that_was_not_sent() {
+    check_proofs(true);
+}
+
+/// Tries every history of five steps.
+fn check_proofs(is_replicated: bool) {
+    const STEPS: u32 = 7;
     let subject = |job: u64| if job == 2 { "b" } else { "a" };
     let mut proofs = 0;
     for history in 0..STEPS.pow(5) {
@@ -156,11 +166,15 @@ fn a_state_proves_no_acknowledgement_that_was_not_sent() {
             config.ack_wait = 100_000_000;
         });
         let mut fixture = retaining(RetentionPolicy::WorkQueue, config);
+        if is_replicated {
+            fixture.consumer.replicate(None, false).expect("no state");
+        }
         for job in 1..=5 {
             fixture.publish(subject(job), "");
         }
 
         let mut finished = Vec::new();
+        let mut stored = 1..=5_u64;
         for step in (0..5).map(|at| history / STEPS.pow(at) % STEPS) {
             match step {
                 0 | 1 => {
@@ -177,14 +191,23 @@ fn a_state_proves_no_acknowledgement_that_was_not_sent() {
                     config.filter_subject = filter.to_owned();
                     fixture.turn(|it, turn| it.update_config(turn, config)).expect("allowed");
                 }
+                4 => {
+                    super::changes::purge(&mut fixture, "a", 0, 0);
+                    stored = 2..=2;
+                }
                 _ => {
-                    let to = (step == 4).then_some(StreamSequence::new(3));
+                    let to = (step == 5).then_some(StreamSequence::new(3));
                     fixture.turn(|it, turn| it.reset(turn, to)).expect("allowed");
+                }
+            }
+            for effect in std::mem::take(&mut fixture.others) {
+                if let ConsumerEffect::Propose(op) = effect {
+                    fixture.consumer.apply_committed(&op, fixture.now);
                 }
             }
 
             let consumer = &fixture.consumer;
-            for job in (1..=5_u64).filter(|job| consumer.has_in_run((*job).into())) {
+            for job in stored.clone().filter(|job| consumer.has_in_run((*job).into())) {
                 let subject = subject(job).as_bytes();
                 if consumer.takes(subject) && !consumer.needs(job.into(), subject) {
                     assert!(finished.contains(&job), "job {job} of history {history}");
