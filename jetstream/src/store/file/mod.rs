@@ -23,10 +23,10 @@
 //! (removal), `repair` (lost messages), `lookup`, `counts`, `prefetch` (queries), `index_db`,
 //! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
 //! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space),
+//! `last_sequences` (one search for many subjects), `summary_cache` (what recovery keeps),
 //! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
-//! `summary`, `message_table`, `summary_file`, `summary_cache`, `summaries` (what recovery reads
-//! instead of a block), `takeover` (the index of a Go server), `last_sequences` (one search for
-//! many subjects).
+//! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
+//! `takeover` (the index of a Go server).
 
 mod append;
 pub mod archive;
