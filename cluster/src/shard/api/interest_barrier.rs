@@ -5,7 +5,8 @@
 //! $JSC.INTEREST.<peer id>:  JSON [account, [subjects]]    the reply, if it has interest: its peer id
 //! ```
 //!
-//! Invariant: a barrier opens within [`MAX_OWN_WAIT`] and [`MAX_PEER_WAIT`], whoever is silent.
+//! Invariant: a barrier opens within [`MAX_OWN_WAIT`] or [`MAX_RESTORE_WAIT`], and then
+//! [`MAX_PEER_WAIT`], whoever is silent.
 
 use crate::raft::Time;
 use crate::raft::types::PeerId;
@@ -18,6 +19,9 @@ pub(crate) const PREFIX: &str = "$JSC.INTEREST.";
 /// can keep it away for good.
 const MAX_OWN_WAIT: Time = Time::from_millis(100);
 const MAX_PEER_WAIT: Time = Time::from_millis(250);
+/// Replaces [`MAX_OWN_WAIT`] for a restore, which fails if its first chunk finds no responder. It
+/// leaves the client over half of the time that the restore waits for that chunk.
+const MAX_RESTORE_WAIT: Time = Time::from_secs(2);
 /// How often a server is asked that has not confirmed.
 const REPEAT: Time = Time::from_millis(5);
 
@@ -40,7 +44,9 @@ pub(super) struct InterestBarrier {
 
 impl InterestBarrier {
     pub(super) fn new(subjects: Vec<String>, now: Time) -> InterestBarrier {
-        InterestBarrier { subjects, unconfirmed: None, ask_at: now, until: now + MAX_OWN_WAIT }
+        let is_restore = subjects.iter().any(|it| it.starts_with("$JS.SNAPSHOT.RESTORE."));
+        let wait = if is_restore { MAX_RESTORE_WAIT } else { MAX_OWN_WAIT };
+        InterestBarrier { subjects, unconfirmed: None, ask_at: now, until: now + wait }
     }
 
     /// Takes a server's reply.
@@ -111,6 +117,25 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
     use serde_json::json;
     use std::time::Duration;
+
+    #[test]
+    fn the_reply_to_a_restore_outwaits_a_slow_route_but_not_for_ever() {
+        let chunks = Some("$JS.SNAPSHOT.RESTORE.");
+        for (still_hidden, millis) in [(None, 200), (chunks, 2_000)] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            let inbox = cluster.subscribe(0, "reply");
+            let config = json!({ "name": "T", "placement": { "tags": ["s1"] } });
+            let request = json!({ "config": config, "state": {} }).to_string();
+            cluster.hide_interest(chunks);
+            cluster.publish(0, "$JS.API.STREAM.RESTORE.T", "reply", "", &request);
+            cluster.seconds(1);
+            assert_eq!(cluster.take(inbox).len(), 0);
+
+            cluster.hide_interest(still_hidden);
+            cluster.run_for(Duration::from_millis(millis));
+            assert_eq!(cluster.take(inbox).len(), 1);
+        }
+    }
 
     #[test]
     fn a_reply_waits_for_the_other_servers_but_not_for_ever() {

@@ -105,6 +105,8 @@ struct Router {
     cut_off: Vec<usize>,
     /// Parts of subjects that are lost on their way to one server, or to all.
     dropped: Vec<(String, Option<usize>)>,
+    /// The prefix of the subjects whose interest no server knows of.
+    hidden_interest: Option<&'static str>,
     /// For each server, the other clusters by their distance.
     nearest: BTreeMap<usize, Vec<String>>,
     transit: Transit<(To, Sent)>,
@@ -225,6 +227,9 @@ impl Host for Port<'_> {
 
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
         let subject_text = String::from_utf8_lossy(subject);
+        if self.router.hidden_interest.is_some_and(|prefix| subject_text.starts_with(prefix)) {
+            return false;
+        }
         self.router.subscriptions.iter().any(|s| {
             s.may_match(&subject_text)
                 && s.account == account

@@ -119,6 +119,11 @@ impl TestCluster {
         self.router.dropped.push((part.to_owned(), to));
     }
 
+    /// Lets no server see the interest in subjects with this prefix, as if routes were slow.
+    pub(crate) fn hide_interest(&mut self, prefix: Option<&'static str>) {
+        self.router.hidden_interest = prefix;
+    }
+
     /// Runs `steps` without the present subscriptions whose subjects begin with `prefix`.
     pub(crate) fn without_subscriptions(
         &mut self,
