@@ -458,7 +458,7 @@ impl Stream {
             StoreEffect::ProposeExpiry(expired) => self.propose_expiry(expired),
             StoreEffect::ProposeRemoval { sequence } => self.expired.push_back(sequence),
             StoreEffect::Publish { subject, header, payload, cause } => {
-                let from = Origin::Internal;
+                let from = if cause.is_schedule { Origin::Schedule } else { Origin::Marker };
                 let reply = Bytes::new();
                 let message = Inbound { subject, reply, header, payload, from };
                 self.internal.push_back((message, cause));

@@ -3,7 +3,7 @@
 use super::Stream;
 use super::counter::Counter;
 use super::decimal::Decimal;
-use super::message::Inbound;
+use super::message::{Inbound, Origin};
 use super::publish_headers::{PublishHeaders, Rollup, expected_sequence, given};
 use super::rules::{self, Scheduling};
 use crate::api::error::{ApiError, ErrorKind};
@@ -85,10 +85,12 @@ impl Stream {
     pub fn check(&mut self, message: Inbound, now: Timestamp) -> Result<Proposal, Refusal> {
         let trusted = message.from.is_trusted();
         let mut proposal = Proposal {
-            subject: if trusted {
-                self.transformed(message.subject)
-            } else {
-                self.try_transform(message.subject)?
+            subject: match message.from {
+                Origin::Client => self.try_transform(message.subject)?,
+                Origin::Source | Origin::Mirror | Origin::Schedule => {
+                    self.transformed(message.subject)
+                }
+                Origin::Marker => message.subject,
             },
             reply: message.reply,
             header: message.header,

@@ -16,8 +16,10 @@ pub enum Origin {
     Source,
     /// The origin the stream mirrors.
     Mirror,
-    /// The stream itself: a scheduled message or a delete marker.
-    Internal,
+    /// A schedule of the stream.
+    Schedule,
+    /// The stream itself, in place of an expired message whose subject is transformed already.
+    Marker,
 }
 
 impl Origin {

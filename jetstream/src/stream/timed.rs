@@ -24,6 +24,11 @@ impl Stream {
         if self.store.next_sequence_from(cause.sequence) != Some(cause.sequence) {
             return Published::Handled;
         }
+        if !cause.is_schedule && self.would_misplace_marker(cause) {
+            self.expired.push_back(cause.sequence);
+            return Published::Handled;
+        }
+
         match self.has_successor(cause) {
             Ok(false) => {
                 let published = self.publish_single(message, now);
@@ -47,6 +52,13 @@ impl Stream {
             }
         }
         Published::Handled
+    }
+
+    /// Whether a replica on a Go server would transform the marker's subject again. It would keep
+    /// the expired message, and remove those of another subject.
+    fn would_misplace_marker(&mut self, cause: &Cause) -> bool {
+        self.replica_status().has_go_member
+            && self.transformed(cause.subject.clone()) != cause.subject
     }
 
     /// Whether the subject of `cause` has got a message since the timer ran.

@@ -1,7 +1,7 @@
 //! Times to live and subject delete markers: only the leader decides that a message has expired.
 
 use super::script::{SECOND, error_code, header, merged};
-use super::test_cluster::TestCluster;
+use super::test_cluster::{Profile, TestCluster};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -208,4 +208,41 @@ fn a_schedule_that_is_replaced_as_it_falls_due_does_not_fire() {
         write_across_the_deadline(cluster, &late);
         assert_eq!(cluster.content("S"), ["new"]);
     });
+}
+
+/// A stream whose transform matches its own output.
+fn swapping(replicas: u64) -> Value {
+    let swap = json!({ "src": "s.*.*", "dest": "s.{{wildcard(2)}}.{{wildcard(1)}}" });
+    json!({ "num_replicas": replicas, "subject_transform": swap })
+}
+
+fn expire_beside_the_swapped_subject(cluster: &mut TestCluster) {
+    cluster.send("s.b.a", "", "stays");
+    cluster.send("s.a.b", "Nats-TTL: 2s", "expires");
+    cluster.seconds(10);
+    assert_eq!(cluster.content("S"), ["stays"]);
+}
+
+#[test]
+fn the_subject_of_a_marker_is_not_transformed_again() {
+    for replicas in [1, 3] {
+        with_markers(2, &swapping(replicas), |cluster| {
+            expire_beside_the_swapped_subject(cluster);
+            assert_eq!(cluster.extent("S"), [1, 1, 3]);
+        });
+    }
+}
+
+#[test]
+fn a_go_replica_gets_no_marker_that_it_would_transform() {
+    let mut profiles = vec![Profile::default(); 3];
+    profiles[2].is_like_go = true;
+    let mut cluster = TestCluster::of(profiles, Default::default(), 1);
+    let markers = json!({ "allow_msg_ttl": true, "subject_delete_marker_ttl": 2 * SECOND });
+    cluster.add_stream(merged(swapping(3), markers));
+    cluster.hand_over("S", 0);
+    cluster.seconds(10);
+
+    expire_beside_the_swapped_subject(&mut cluster);
+    assert_eq!(cluster.extent("S"), [1, 1, 2]);
 }

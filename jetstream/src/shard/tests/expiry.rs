@@ -63,6 +63,7 @@ fn subject_that_aged_out_leaves_a_marker_also_after_a_restart() {
         server.stream(json!({
             "name": "TEST", "subjects": ["test"], "storage": storage, "allow_msg_ttl": true,
             "max_age": 1_000_000_000, "duplicate_window": 1_000_000_000,
+            "subject_transform": {"src": ">", "dest": "eu.>"},
             "subject_delete_marker_ttl": 1_000_000_000
         }));
         server.consumer("TEST", json!({"durable_name": "c", "ack_policy": "explicit"}));

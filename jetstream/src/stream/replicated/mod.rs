@@ -172,6 +172,8 @@ pub struct ReplicaStatus {
     pub readers: QueueReaders,
     /// Too few replicas have disk space for a quorum, so the leader refuses messages.
     pub lacks_space: bool,
+    /// A Go server is in the group, and ignores the [`StoreRules`].
+    pub has_go_member: bool,
     /// What the store does with expired messages.
     pub age_rule: AgeRule,
 }
@@ -302,6 +304,7 @@ impl Stream {
             knows_consumers: true,
             readers: QueueReaders::Unknown,
             lacks_space: false,
+            has_go_member: false,
             age_rule: AgeRule::Remove,
         };
         self.replica.as_ref().map_or(alone, |replica| replica.replica_status)

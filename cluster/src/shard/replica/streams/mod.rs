@@ -458,6 +458,7 @@ impl StreamReplica {
             knows_consumers,
             readers: self.readers(stream, cx),
             lacks_space,
+            has_go_member: cx.groups.go_server_in(self.id).is_some(),
             age_rule,
         };
 
