@@ -4,7 +4,8 @@
 //! identifies it. The store tells [`Schedules`] of every message it stores and removes, asks
 //! [`Schedules::next_deadline`] when to call [`Schedules::fire`], and hands what that returns to
 //! the stream, which publishes it. A schedule that was handed out rests until the stream has
-//! stored the published message (whose header re-arms it) or the server changes roles.
+//! stored the published message (whose header re-arms it), reports another outcome as a
+//! [`ScheduleEvent`], or the server changes roles.
 //!
 //! File layout, integers little endian:
 //! ```text
@@ -35,6 +36,8 @@ use std::time::Duration;
 /// Firings are looked for at most this often, so that they do not slow down storing.
 pub const MIN_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The wait after a refused firing begins at a second, and doubles this many times.
+const MAX_DOUBLINGS: u32 = 4;
 /// The value of [`headers::SCHEDULE_NEXT`] that ends a schedule.
 const NEXT_PURGE: &str = "purge";
 /// The payloads of one firing; the other schedules stay due. Small schedules can all copy one large
@@ -100,23 +103,44 @@ impl ScheduledMessage {
     }
 }
 
+/// What a stream knows about a schedule, and its store cannot tell from the messages that it stores.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ScheduleEvent {
+    /// The firing of the schedule at this sequence got no sequence, and must be tried again.
+    Refused(StreamSequence),
+    /// A firing with this header has only used up a sequence, because no consumer wants it.
+    Skipped(Bytes),
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Schedule {
     sequence: u64,
     next: Timestamp,
+    /// When to hand it out: at `next`, or later after a refusal.
+    due: Timestamp,
     /// Handed out, and not yet stored.
     in_flight: bool,
 }
 
+impl Schedule {
+    fn set_due(&mut self, due: Timestamp, wheel: &mut TimeWheel) {
+        wheel.remove(self.sequence, self.due);
+        wheel.insert(self.sequence, due);
+        self.due = due;
+    }
+}
+
 /// The schedules of one stream.
 ///
-/// Invariants: `wheel` holds exactly the `next` and `sequence` of each schedule, and
+/// Invariants: `wheel` holds exactly the `due` and `sequence` of each schedule, and
 /// `subjects` the way from sequence to subject.
 #[derive(Clone, Debug, Default)]
 pub struct Schedules {
     by_subject: BTreeMap<Box<[u8]>, Schedule>,
     subjects: BTreeMap<u64, Box<[u8]>>,
     wheel: TimeWheel,
+    /// How often the present firing was refused, by the sequence of its schedule.
+    refusals: BTreeMap<u64, u32>,
     /// When to fire next; moved forward only by [`Schedules::fire`].
     deadline: Option<Timestamp>,
 }
@@ -178,11 +202,34 @@ impl Schedules {
         let Some(subject) = headers::value(header, headers::SCHEDULER) else { return };
         let Some(schedule) = self.by_subject.get_mut(subject) else { return };
         let next = next.to_timestamp();
-        self.wheel.remove(schedule.sequence, schedule.next);
-        self.wheel.insert(schedule.sequence, next);
         schedule.next = next;
         schedule.in_flight = false;
+        schedule.set_due(next, &mut self.wheel);
+        self.refusals.remove(&schedule.sequence);
         self.arm(now);
+    }
+
+    /// Takes note of what the stream reports.
+    pub fn on_event(&mut self, event: ScheduleEvent, now: Timestamp) {
+        match event {
+            ScheduleEvent::Refused(sequence) => self.retry_later(sequence.get(), now),
+            ScheduleEvent::Skipped(header) => self.rearm_published(&header, now),
+        }
+        self.arm(now);
+    }
+
+    fn retry_later(&mut self, sequence: u64, now: Timestamp) {
+        let Some(subject) = self.subjects.get(&sequence) else { return };
+        // A store may fail after it has taken the firing, which has then re-armed the schedule.
+        let Some(schedule) = self.by_subject.get_mut(subject).filter(|it| it.in_flight) else {
+            return;
+        };
+
+        let refusals = self.refusals.entry(sequence).or_default();
+        let wait = Duration::from_secs(1 << MAX_DOUBLINGS.min(*refusals));
+        *refusals = refusals.saturating_add(1);
+        schedule.in_flight = false;
+        schedule.set_due(now.saturating_add(wait), &mut self.wheel);
     }
 
     /// Takes in a message found while a stream is opened.
@@ -203,7 +250,8 @@ impl Schedules {
         self.remove_subject(subject);
         self.wheel.insert(sequence, next);
         self.subjects.insert(sequence, subject.into());
-        self.by_subject.insert(subject.into(), Schedule { sequence, next, in_flight: false });
+        self.by_subject
+            .insert(subject.into(), Schedule { sequence, next, due: next, in_flight: false });
     }
 
     /// The message at `sequence` is gone.
@@ -216,7 +264,8 @@ impl Schedules {
     /// Removes the schedule of a subject.
     pub fn remove_subject(&mut self, subject: &[u8]) {
         if let Some(schedule) = self.by_subject.remove(subject) {
-            self.wheel.remove(schedule.sequence, schedule.next);
+            self.wheel.remove(schedule.sequence, schedule.due);
+            self.refusals.remove(&schedule.sequence);
             self.subjects.remove(&schedule.sequence);
         }
     }
@@ -252,29 +301,38 @@ impl Schedules {
     /// The wall clock was set: what is due by it now may be due sooner.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.hasten(&mut self.deadline);
+        for subject in self.refusals.keys().filter_map(|sequence| self.subjects.get(sequence)) {
+            if let Some(schedule) = self.by_subject.get_mut(subject) {
+                let next = schedule.next;
+                schedule.set_due(next, &mut self.wheel);
+            }
+        }
     }
 
-    /// What is due by `now`, by ascending sequence. Schedules that cannot be carried out are
-    /// dropped.
+    /// What is due by `now`, by ascending sequence. Refused firings come last, so that they do not
+    /// crowd out the others. Schedules that cannot be carried out are dropped.
     pub fn fire(
         &mut self,
         now: Timestamp,
         source: &mut dyn ScheduleSource,
     ) -> Vec<ScheduledMessage> {
-        let mut due: Vec<(u64, Timestamp)> = self.wheel.expired(now).collect();
+        let mut due: Vec<(Option<u32>, u64)> = self
+            .wheel
+            .expired(now)
+            .map(|(sequence, _)| (self.refusals.get(&sequence).copied(), sequence))
+            .collect();
         due.sort_unstable();
 
         let mut messages = Vec::new();
         let mut bytes = 0;
-        for (sequence, at) in due {
+        for (_, sequence) in due {
             if bytes >= MAX_FIRED_BYTES {
                 break;
             }
 
-            let subject = self.subjects.get(&sequence);
-            let Some(subject) = subject.filter(|subject| {
-                self.by_subject.get(*subject).is_some_and(|schedule| !schedule.in_flight)
-            }) else {
+            let Some(subject) = self.subjects.get(&sequence) else { continue };
+            let Some(&Schedule { next: at, in_flight: false, .. }) = self.by_subject.get(subject)
+            else {
                 continue;
             };
             let subject = subject.clone();
@@ -335,8 +393,9 @@ impl Schedules {
         assert_eq!(self.by_subject.len(), self.wheel.len());
         for (subject, schedule) in &self.by_subject {
             assert_eq!(self.subjects.get(&schedule.sequence), Some(subject));
-            assert!(self.wheel.clone().remove(schedule.sequence, schedule.next));
+            assert!(self.wheel.clone().remove(schedule.sequence, schedule.due));
         }
+        assert!(self.refusals.keys().all(|sequence| self.subjects.contains_key(sequence)));
     }
 }
 
@@ -386,7 +445,8 @@ fn scheduled_message(
     headers::remove(&mut header, headers::TTL);
     headers::remove(&mut header, headers::ROLLUP);
 
-    headers::append(&mut header, headers::SCHEDULER, &text(Some(schedule.subject())));
+    // The schedule is found again by these bytes, which need not be UTF-8.
+    parser::headers::append(&mut header, headers::SCHEDULER.as_bytes(), schedule.subject());
     match firing {
         Firing::Once(_) => headers::append(&mut header, headers::SCHEDULE_NEXT, NEXT_PURGE),
         Firing::Repeating(next) => {

@@ -228,3 +228,40 @@ fn stored_schedules_with_long_patterns_fire_in_parts() {
     assert_eq!(schedules.fire(at(11), &mut messages).len(), 9);
     assert_eq!(schedules.fire(at(12), &mut messages).len(), 3);
 }
+
+const EVERY_TEN: &str = "Nats-Schedule: @every 10s\r\nNats-Schedule-Target: out";
+
+#[test]
+fn refused_firing_is_tried_again_ever_later_and_behind_the_others() {
+    let (mut schedules, mut messages): (Schedules, Messages) = Default::default();
+    store(&mut schedules, &mut messages, 0, (1, "refused", EVERY_TEN));
+    let mut attempts = Vec::new();
+    for second in 0..60 {
+        if !schedules.fire(at(second), &mut messages).is_empty() {
+            attempts.push(second);
+        }
+        // It counts only while a firing is in flight.
+        schedules.on_event(ScheduleEvent::Refused(StreamSequence::new(1)), at(second));
+        schedules.check_invariants();
+    }
+    assert_eq!(attempts, [10, 11, 13, 17, 25, 41, 57]);
+    assert_eq!(schedules.get(b"refused"), Some((1, at(10))));
+
+    store(&mut schedules, &mut messages, 70, (2, "other", EVERY_TEN));
+    let fired = schedules.fire(at(80), &mut messages);
+    assert_eq!(fired.iter().map(|message| message.sequence).collect::<Vec<_>>(), [2, 1]);
+}
+
+#[test]
+fn schedule_whose_subject_is_not_utf8_is_rearmed() {
+    let (mut schedules, mut messages): (Schedules, Messages) = Default::default();
+    let subject: &[u8] = b"in.\xff";
+    let header = messages.put(1, "in", EVERY_TEN, "");
+    let message = StoredMessage::from_parts(subject, &header, b"", StreamSequence::new(1), at(0));
+    messages.0.insert(1, message.expect("small"));
+    schedules.on_stored(1, subject, &header, at(0), at(0));
+
+    let fired = schedules.fire(at(10), &mut messages);
+    schedules.on_stored(2, b"out", &fired[0].header, at(10), at(10));
+    assert_eq!(schedules.get(subject), Some((1, at(20))));
+}

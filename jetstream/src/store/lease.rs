@@ -8,6 +8,7 @@
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
+use crate::schedules::ScheduleEvent;
 use crate::store::age::{AgeRule, Expired};
 use crate::store::deletes::DeleteBlock;
 use crate::store::error::{StoreError, StoreResult};
@@ -209,6 +210,10 @@ impl Store for LeasedStore {
 
     fn set_age_rule(&mut self, rule: AgeRule) {
         self.store.postpone(move |store| store.set_age_rule(rule));
+    }
+
+    fn record_schedule_event(&mut self, event: ScheduleEvent, now: Timestamp) {
+        self.store.postpone(move |store| store.record_schedule_event(event, now));
     }
 
     fn reset_proposals(&mut self) {

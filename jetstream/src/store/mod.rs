@@ -34,6 +34,7 @@ pub(crate) mod ttl;
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
+use crate::schedules::ScheduleEvent;
 use crate::store::age::{AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
@@ -651,6 +652,9 @@ pub trait Store: Send {
     /// Forgets which removals, markers and scheduled messages were already proposed: this server
     /// became leader or stopped being it.
     fn reset_proposals(&mut self);
+
+    /// Passes an event to the store's schedules, if it has any.
+    fn record_schedule_event(&mut self, event: ScheduleEvent, now: Timestamp);
 
     /// Sets whether expired messages get a [`StoreEffect::ProposeRemoval`] even without delete
     /// markers. Those that are long overdue still follow the [`AgeRule`].

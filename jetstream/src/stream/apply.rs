@@ -207,6 +207,7 @@ impl Stream {
 
         self.last_sequence = sequence;
         self.record_source_position(&proposal.header, now);
+        self.record_skipped_firing(&proposal.header, now);
         self.record_message_id(actions.message_id, sequence, now);
         self.drain_store();
 

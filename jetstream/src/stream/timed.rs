@@ -4,18 +4,42 @@
 //!
 //! Invariant: such a message gets its sequence only while its [`Cause`] holds. A leader checks that
 //! once no write of the cause's subject is in flight, so it also holds at that place of the log.
+//!
+//! Invariant: a store asks only once for a scheduled message, so it learns of every outcome.
 
 use super::{Inbound, Published, Stream};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
+use crate::schedules::ScheduleEvent;
 use crate::store::Cause;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::util::time::Timestamp;
+use bytes::Bytes;
 
 impl Stream {
     /// Stores or proposes a timer's message, unless its cause is gone or has a successor.
     pub(super) fn publish_timed(
+        &mut self,
+        message: Inbound,
+        cause: &Cause,
+        now: Timestamp,
+    ) -> Published {
+        let published = self.publish_if_cause_holds(message, cause, now);
+        if cause.is_schedule && published.sequence().is_none() && published != Published::Staged {
+            self.store.record_schedule_event(ScheduleEvent::Refused(cause.sequence), now);
+        }
+        published
+    }
+
+    /// Lets a schedule go on if the message that no consumer wants is its firing.
+    pub(super) fn record_skipped_firing(&mut self, header: &Bytes, now: Timestamp) {
+        if self.config.allow_msg_schedules && headers::has_value(header, headers::SCHEDULER) {
+            self.store.record_schedule_event(ScheduleEvent::Skipped(header.clone()), now);
+        }
+    }
+
+    fn publish_if_cause_holds(
         &mut self,
         message: Inbound,
         cause: &Cause,
@@ -48,7 +72,6 @@ impl Stream {
                     "JetStream stream '{} > {}' postpones a marker or a scheduled message: {error}",
                     self.context.account, self.config.name
                 ));
-                self.store.reset_proposals();
             }
         }
         Published::Handled

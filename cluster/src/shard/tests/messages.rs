@@ -214,6 +214,32 @@ fn a_schedule_repeats_until_it_is_deleted() {
 }
 
 #[test]
+fn a_refused_firing_is_tried_again() {
+    let config = json!({ "allow_msg_schedules": true, "max_msg_size": 400 });
+    on_each_kind_of_stream(config, |cluster| {
+        let large = "x".repeat(390);
+        cluster.send("s.data", "", &large);
+        cluster.send("s.plan", &format!("{DUE}\r\nNats-Schedule-Source: s.data"), "plan");
+        assert_eq!(cluster.content("S"), [large.as_str(), "plan"]);
+
+        cluster.send("s.data", "", "small");
+        cluster.seconds(17);
+        assert_eq!(cluster.content("S"), [large.as_str(), "small", "small"]);
+    });
+}
+
+#[test]
+fn a_schedule_goes_on_after_firings_that_no_consumer_wants() {
+    let config = json!({ "allow_msg_schedules": true, "retention": "interest" });
+    on_each_kind_of_stream(config, |cluster| {
+        cluster.add_consumer(json!({ "filter_subject": "s.plan" }));
+        cluster.send("s.plan", "Nats-Schedule: @every 10s\r\nNats-Schedule-Target: s.target", "");
+        cluster.seconds(32);
+        assert_eq!(cluster.extent("S"), [1, 1, 4]);
+    });
+}
+
+#[test]
 fn a_publisher_can_cancel_a_schedule_and_nothing_else() {
     let cancel =
         |scheduler: &str| format!("Nats-Schedule-Next: purge\r\nNats-Scheduler: {scheduler}");

@@ -11,6 +11,7 @@ use super::recovery::checked_config;
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::{DiskJob, hide_dir};
+use crate::schedules::ScheduleEvent;
 use crate::store::age::{AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
@@ -421,6 +422,12 @@ impl Store for FileStore {
         match expired.ttls_until {
             Some(until) => self.end_ttls(last, until),
             None => self.remove_expired(last),
+        }
+    }
+
+    fn record_schedule_event(&mut self, event: ScheduleEvent, now: Timestamp) {
+        if let Some(schedules) = &mut self.expiry.schedules {
+            schedules.on_event(event, now);
         }
     }
 

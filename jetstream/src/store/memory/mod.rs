@@ -19,7 +19,7 @@ mod subjects;
 
 use crate::backup::{Frozen, FrozenMessages};
 use crate::config::{DiscardPolicy, StorageType, StreamConfig};
-use crate::schedules::Schedules;
+use crate::schedules::{ScheduleEvent, Schedules};
 use crate::store::age::{AgeExpiry, AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
@@ -782,6 +782,12 @@ impl Store for MemoryStore {
             None => self.remove_expired(last),
         }
         Ok(())
+    }
+
+    fn record_schedule_event(&mut self, event: ScheduleEvent, now: Timestamp) {
+        if let Some(schedules) = &mut self.schedules {
+            schedules.on_event(event, now);
+        }
     }
 
     fn reset_proposals(&mut self) {

@@ -449,6 +449,7 @@ impl Stream {
         if committed.verdict == Verdict::NoInterest {
             self.last_sequence = self.store.skip_no_interest(sequence, committed.timestamp)?;
             self.record_source_position(&proposal.header, committed.timestamp);
+            self.record_skipped_firing(&proposal.header, now);
             self.record_message_id(actions.message_id, sequence, committed.timestamp);
             self.drain_store();
             if allows_rollup {

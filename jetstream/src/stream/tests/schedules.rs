@@ -1,4 +1,6 @@
 use super::*;
+use crate::api::error::ErrorKind;
+use crate::stream::context::Resources;
 
 const SCHEDULE: &str = "Nats-Schedule";
 const TARGET: &str = "Nats-Schedule-Target";
@@ -97,6 +99,59 @@ fn repeating_schedule_goes_on_until_it_is_ended() {
     assert_eq!(bench.held(), [2, 3, 4]);
     bench.wait(seconds(60));
     assert_eq!(bench.held(), [2, 3, 4]);
+}
+
+/// Why a stream refuses all messages.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Limit {
+    Lifted,
+    Server,
+    Account,
+    Disk,
+    MessageSize,
+}
+
+impl Resources for Limit {
+    fn server_exhausted(&self, _: StorageType) -> bool {
+        *self == Limit::Server
+    }
+
+    fn is_disk_full(&self) -> bool {
+        *self == Limit::Disk
+    }
+
+    fn account_allows(&self, _: StorageType, _: i64, _: u64) -> Result<(), ApiError> {
+        if *self == Limit::Account {
+            return Err(ErrorKind::AccountResourcesExceeded.into());
+        }
+        Ok(())
+    }
+}
+
+fn set_limit(stream: &mut Stream, limit: Limit) {
+    stream.context.resources = std::sync::Arc::new(limit);
+    stream.config.max_msg_size = if limit == Limit::MessageSize { 10 } else { -1 };
+    stream.config.storage =
+        if limit == Limit::Disk { StorageType::File } else { StorageType::Memory };
+}
+
+#[test]
+fn schedules_go_on_once_a_limit_is_lifted() {
+    for limit in [Limit::Server, Limit::Account, Limit::Disk, Limit::MessageSize] {
+        let mut bench = Bench::new(scheduled());
+        let once = format!("@at {}", START.saturating_add(seconds(5)));
+        bench.put_with("s.a", &[(SCHEDULE, "@every 10s"), (TARGET, "t.a")], "again");
+        bench.put_with("s.b", &[(SCHEDULE, once.as_str()), (TARGET, "t.b")], "once");
+        set_limit(&mut bench.stream, limit);
+        bench.wait(seconds(95));
+        assert_eq!(bench.held(), [1, 2], "{limit:?}");
+
+        // The next attempts are at 100 and 105 s, and a regular firing follows at 115 s.
+        set_limit(&mut bench.stream, Limit::Lifted);
+        bench.wait(seconds(25));
+        assert_eq!(bench.held(), [1, 3, 4, 5], "{limit:?}");
+        assert_eq!([3, 4, 5].map(|number| bench.payload_of(number)), ["once", "again", "again"]);
+    }
 }
 
 #[test]
