@@ -47,6 +47,8 @@ const MAX_FIRED_BYTES: usize = 8 << 20;
 /// than copying, and the published message lacks those fields.
 const COST_OF_PARSING: usize = 16;
 const USUAL_HEADER_BYTES: usize = 256;
+/// The bytes of an entry in the file besides its subject.
+const MAX_ENTRY_OVERHEAD: usize = 22;
 
 /// Why the contents of `sched.db` cannot be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -73,7 +75,7 @@ impl From<WheelDecodeError> for ScheduleDecodeError {
 
 /// The messages schedules refer to.
 pub trait ScheduleSource {
-    /// The message at a sequence, if it is still held.
+    /// The schedule at a sequence, unless it is gone or cancelled.
     fn message(&mut self, sequence: u64) -> StoreResult<Option<StoredMessage>>;
     /// The last message of a subject.
     fn last_message(&mut self, subject: &[u8]) -> StoreResult<Option<StoredMessage>>;
@@ -110,6 +112,16 @@ pub enum ScheduleEvent {
     Refused(StreamSequence),
     /// A firing with this header has only used up a sequence, because no consumer wants it.
     Skipped(Bytes),
+    /// The schedule that was just stored comes from the log, where all its firings follow. So it
+    /// counts from its own time, however late it is applied. A backup or a catch-up may lack them.
+    Committed {
+        /// The sequence of the schedule.
+        sequence: StreamSequence,
+        /// The header block of the schedule.
+        header: Bytes,
+        /// The time that the leader gave the schedule.
+        timestamp: Timestamp,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -143,6 +155,8 @@ pub struct Schedules {
     refusals: BTreeMap<u64, u32>,
     /// When to fire next; moved forward only by [`Schedules::fire`].
     deadline: Option<Timestamp>,
+    /// A message has re-armed or cancelled a schedule since [`Schedules::take_unsaved`].
+    is_unsaved: bool,
 }
 
 impl Schedules {
@@ -175,45 +189,92 @@ impl Schedules {
         timestamp: Timestamp,
         now: Timestamp,
     ) {
+        self.replay(sequence, subject, header, timestamp, now);
+        if !header.is_empty() {
+            self.arm(now);
+        }
+    }
+
+    /// Does [`Schedules::on_stored`] without setting the deadline. A new repeating schedule leaves
+    /// out its times before `since`. That is `timestamp` if all its firings are replayed too.
+    pub fn replay(
+        &mut self,
+        sequence: u64,
+        subject: &[u8],
+        header: &[u8],
+        timestamp: Timestamp,
+        since: Timestamp,
+    ) {
         if header.is_empty() && self.by_subject.is_empty() {
             return;
         }
-        match next_firing(header, timestamp, now) {
-            Ok(Some(firing)) => {
-                self.insert(sequence, subject, firing.at());
-                self.arm(now);
-            }
-            Ok(None) | Err(_) => {
-                if !headers::has_value(header, headers::SCHEDULER) {
-                    self.remove_subject(subject);
-                }
-            }
+
+        let firing = next_firing(header, timestamp, since).ok().flatten();
+        if self.by_subject.contains_key(subject) && (firing.is_some() || ends_schedule(header)) {
+            self.remove_subject(subject);
+            self.is_unsaved = true;
         }
-        self.rearm_published(header, now);
+        if let Some(firing) = firing {
+            self.insert(sequence, subject, firing.at());
+        }
+        self.on_fired(header);
     }
 
-    /// A message that a repeating schedule published tells when that schedule is due again.
-    fn rearm_published(&mut self, header: &[u8], now: Timestamp) {
+    /// Does [`Schedules::on_stored`] for a lost message that is back, unless later ones have
+    /// overtaken it.
+    pub fn on_restored(
+        &mut self,
+        sequence: u64,
+        subject: &[u8],
+        header: &[u8],
+        timestamp: Timestamp,
+        now: Timestamp,
+    ) {
+        let is_replaced = self.get(subject).is_some_and(|(newer, _)| newer > sequence);
+        let scheduler = headers::value(header, headers::SCHEDULER).and_then(|it| self.get(it));
+        let has_gone_on =
+            scheduler.is_some_and(|(newer, next)| newer > sequence || next > timestamp);
+        if !is_replaced && !has_gone_on {
+            self.on_stored(sequence, subject, header, timestamp, now);
+        }
+    }
+
+    /// A message that a schedule published tells when that schedule is due again, if ever.
+    fn on_fired(&mut self, header: &[u8]) {
         let Some(next) = headers::value(header, headers::SCHEDULE_NEXT) else { return };
+        let Some(subject) = headers::value(header, headers::SCHEDULER) else { return };
+        if next == NEXT_PURGE.as_bytes() {
+            // A crash may come before the stream has purged it.
+            self.remove_subject(subject);
+            return;
+        }
+
         let Some(next) = std::str::from_utf8(next).ok().and_then(|next| DateTime::parse(next).ok())
         else {
             return;
         };
-        let Some(subject) = headers::value(header, headers::SCHEDULER) else { return };
         let Some(schedule) = self.by_subject.get_mut(subject) else { return };
         let next = next.to_timestamp();
         schedule.next = next;
         schedule.in_flight = false;
         schedule.set_due(next, &mut self.wheel);
         self.refusals.remove(&schedule.sequence);
-        self.arm(now);
+        self.is_unsaved = true;
     }
 
     /// Takes note of what the stream reports.
     pub fn on_event(&mut self, event: ScheduleEvent, now: Timestamp) {
         match event {
             ScheduleEvent::Refused(sequence) => self.retry_later(sequence.get(), now),
-            ScheduleEvent::Skipped(header) => self.rearm_published(&header, now),
+            ScheduleEvent::Skipped(header) => self.on_fired(&header),
+            ScheduleEvent::Committed { sequence, header, timestamp } => {
+                if let Some(subject) = self.subjects.get(&sequence.get()).cloned()
+                    && let Ok(Some(Firing::Repeating(next))) =
+                        next_firing(&header, timestamp, timestamp)
+                {
+                    self.insert(sequence.get(), &subject, next);
+                }
+            }
         }
         self.arm(now);
     }
@@ -232,21 +293,8 @@ impl Schedules {
         schedule.set_due(now.saturating_add(wait), &mut self.wheel);
     }
 
-    /// Takes in a message found while a stream is opened.
-    pub fn recover(
-        &mut self,
-        sequence: u64,
-        subject: &[u8],
-        header: &[u8],
-        timestamp: Timestamp,
-        now: Timestamp,
-    ) {
-        if let Ok(Some(firing)) = next_firing(header, timestamp, now) {
-            self.insert(sequence, subject, firing.at());
-        }
-    }
-
     fn insert(&mut self, sequence: u64, subject: &[u8], next: Timestamp) {
+        self.remove(sequence);
         self.remove_subject(subject);
         self.wheel.insert(sequence, next);
         self.subjects.insert(sequence, subject.into());
@@ -267,6 +315,14 @@ impl Schedules {
             self.wheel.remove(schedule.sequence, schedule.due);
             self.refusals.remove(&schedule.sequence);
             self.subjects.remove(&schedule.sequence);
+        }
+    }
+
+    /// Keeps only the schedules whose sequences are still stored.
+    pub fn retain(&mut self, is_stored: impl Fn(u64) -> bool) {
+        let gone: Vec<u64> = self.subjects.keys().copied().filter(|it| !is_stored(*it)).collect();
+        for sequence in gone {
+            self.remove(sequence);
         }
     }
 
@@ -373,6 +429,20 @@ impl Schedules {
         out
     }
 
+    /// Does [`Schedules::encode`] if a message has re-armed or cancelled a schedule since the last
+    /// call, and the entries take no more than `max_bytes`.
+    pub fn take_unsaved(&mut self, high_sequence: u64, max_bytes: usize) -> Option<Vec<u8>> {
+        if !self.is_unsaved {
+            return None;
+        }
+        let mut left = max_bytes;
+        for subject in self.by_subject.keys() {
+            left = left.checked_sub(subject.len() + MAX_ENTRY_OVERHEAD)?;
+        }
+        self.is_unsaved = false;
+        Some(self.encode(high_sequence))
+    }
+
     /// Reads what [`Schedules::encode`] wrote: the schedules and the high sequence.
     pub fn decode(bytes: &[u8]) -> Result<(Schedules, u64), ScheduleDecodeError> {
         let mut input = bytes;
@@ -381,7 +451,6 @@ impl Schedules {
         for _ in 0..count {
             let (subject, next, sequence) =
                 take_entry(&mut input).ok_or(WheelDecodeError::UnexpectedEof)?;
-            schedules.remove(sequence);
             schedules.insert(sequence, subject, next);
         }
         Ok((schedules, high_sequence))
@@ -397,6 +466,11 @@ impl Schedules {
         }
         assert!(self.refusals.keys().all(|sequence| self.subjects.contains_key(sequence)));
     }
+}
+
+/// Whether a message ends the schedule of its subject. What another schedule publishes does not.
+pub(crate) fn ends_schedule(header: &[u8]) -> bool {
+    !headers::has_value(header, headers::SCHEDULER)
 }
 
 fn take_entry<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], Timestamp, u64)> {

@@ -265,3 +265,21 @@ fn schedule_whose_subject_is_not_utf8_is_rearmed() {
     schedules.on_stored(2, b"out", &fired[0].header, at(10), at(10));
     assert_eq!(schedules.get(subject), Some((1, at(20))));
 }
+
+#[test]
+fn restored_messages_do_not_undo_later_ones() {
+    let (mut schedules, mut messages): (Schedules, Messages) = Default::default();
+    let fired = |next| format!("Nats-Scheduler: in\r\nNats-Schedule-Next: {}", at(next));
+    store(&mut schedules, &mut messages, 0, (3, "in", EVERY_TEN));
+    store(&mut schedules, &mut messages, 20, (5, "out", fired(30).as_str()));
+    for (sequence, subject, fields, time, next) in [
+        (1, "in", String::new(), 0, 30),
+        (2, "in", EVERY_TEN.to_owned(), 0, 30),
+        (4, "out", fired(20), 10, 30),
+        (6, "out", fired(40), 30, 40),
+    ] {
+        let header = messages.put(sequence, subject, &fields, "");
+        schedules.on_restored(sequence, subject.as_bytes(), &header, at(time), at(35));
+        assert_eq!(schedules.get(b"in"), Some((3, at(next))), "{sequence}");
+    }
+}

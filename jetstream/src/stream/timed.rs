@@ -10,7 +10,7 @@
 use super::{Inbound, Published, Stream};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
-use crate::schedules::ScheduleEvent;
+use crate::schedules::{ScheduleEvent, ends_schedule};
 use crate::store::Cause;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -91,8 +91,7 @@ impl Stream {
         while seen < self.last_sequence
             && let Some(next) = self.store.load_next(&filter, seen.next())?.found()
         {
-            // What one schedule publishes on the subject of another does not replace that.
-            if !(cause.is_schedule && headers::has_value(next.header(), headers::SCHEDULER)) {
+            if !cause.is_schedule || ends_schedule(next.header()) {
                 return Ok(true);
             }
             seen = next.sequence();

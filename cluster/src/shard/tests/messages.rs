@@ -240,6 +240,24 @@ fn a_schedule_goes_on_after_firings_that_no_consumer_wants() {
 }
 
 #[test]
+fn a_schedule_that_falls_due_after_a_kill_fires_once() {
+    for replicas in [1, 3] {
+        let config = json!({ "allow_msg_schedules": true, "num_replicas": replicas });
+        let mut cluster = TestCluster::with_stream(config);
+        let lines = "Nats-Schedule: @every 100s\r\nNats-Schedule-Target: s.target";
+        cluster.send("s.plan", lines, "job");
+        (0..3).for_each(|server| cluster.kill(server, false));
+        cluster.seconds(110);
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.seconds(20);
+        assert_eq!(cluster.content("S"), ["job"; 2]);
+
+        cluster.restart_all(false);
+        assert_eq!(cluster.content("S"), ["job"; 2]);
+    }
+}
+
+#[test]
 fn a_publisher_can_cancel_a_schedule_and_nothing_else() {
     let cancel =
         |scheduler: &str| format!("Nats-Schedule-Next: purge\r\nNats-Scheduler: {scheduler}");

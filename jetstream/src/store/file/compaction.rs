@@ -158,6 +158,7 @@ impl FileStore {
 
     /// Reads the records that a block needs, and tells the reclaimer of its tombstones.
     fn read_kept(&mut self, position: usize) -> StoreResult<KeptRecords> {
+        self.expiry.saves_schedules = true;
         // A sync may append to the last block, so it comes before the reading.
         self.sync_now()?;
         self.load_block(position)?;

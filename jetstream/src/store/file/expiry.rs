@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use super::FileStore;
 use super::remove::Removal;
 use crate::config::StreamConfig;
-use crate::schedules::{ScheduleSource, Schedules};
+use crate::schedules::Schedules;
 use crate::store::age::{AgeExpiry, AgeRule, Aged, rule_cutoff};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -38,6 +38,8 @@ struct Proposal {
 pub(super) struct Expiry {
     pub ttls: Option<TimeWheel>,
     pub schedules: Option<Schedules>,
+    /// Records of removed messages leave their file, so the next sync saves the schedules.
+    pub saves_schedules: bool,
     /// See [`Store::set_proposes_expiry`](crate::store::Store::set_proposes_expiry).
     pub proposes: bool,
     age: AgeExpiry,
@@ -54,6 +56,7 @@ impl Expiry {
         Expiry {
             ttls: None,
             schedules: None,
+            saves_schedules: false,
             proposes: false,
             age: AgeExpiry::new(rule),
             age_cursor: 0,
@@ -85,6 +88,21 @@ impl Expiry {
         config: &StreamConfig,
         now: Timestamp,
     ) {
+        self.track(seq, timestamp, message, config, now);
+        if let Some(schedules) = &mut self.schedules {
+            schedules.on_stored(seq, message.subject, message.header, timestamp, now);
+        }
+    }
+
+    /// Records when a message expires.
+    pub(super) fn track(
+        &mut self,
+        seq: u64,
+        timestamp: Timestamp,
+        message: &NewMessage<'_>,
+        config: &StreamConfig,
+        now: Timestamp,
+    ) {
         // A repair, or an append after a truncation, may store below the cursor.
         self.age_cursor = self.age_cursor.min(seq);
         if let Some(wheel) = &mut self.ttls
@@ -98,9 +116,6 @@ impl Expiry {
             if self.deadline.is_none_or(|armed| expiry < armed) {
                 self.arm(config, now, Some(expiry.saturating_sub(now.nanos())));
             }
-        }
-        if let Some(schedules) = &mut self.schedules {
-            schedules.on_stored(seq, message.subject, message.header, timestamp, now);
         }
     }
 
@@ -199,18 +214,6 @@ impl Expiry {
     }
 }
 
-struct StoreSource<'a>(&'a mut FileStore);
-
-impl ScheduleSource for StoreSource<'_> {
-    fn message(&mut self, sequence: u64) -> StoreResult<Option<StoredMessage>> {
-        crate::store::Store::load_unless_lost(self.0, sequence.into())
-    }
-
-    fn last_message(&mut self, subject: &[u8]) -> StoreResult<Option<StoredMessage>> {
-        self.0.last_message(&SubjectFilter::new(subject))
-    }
-}
-
 impl FileStore {
     /// Runs the expiries and schedules that are due by `now`.
     pub(super) fn run_timers(&mut self, now: Timestamp) -> StoreResult<()> {
@@ -230,15 +233,6 @@ impl FileStore {
             self.fire_schedules(now);
         }
         Ok(())
-    }
-
-    fn fire_schedules(&mut self, now: Timestamp) {
-        let Some(mut schedules) = self.expiry.schedules.take() else { return };
-        let messages = schedules.fire(now, &mut StoreSource(self));
-        self.expiry.schedules = Some(schedules);
-        for message in messages {
-            self.effects.push_back(message.into_effect(self.totals.last.seq.into()));
-        }
     }
 
     /// Removes, or proposes to remove, messages older than `max_age`. Returns the time until the
@@ -510,8 +504,7 @@ impl FileStore {
         if !self.config.allow_msg_schedules {
             self.expiry.schedules = None;
         } else if self.expiry.schedules.is_none() {
-            self.expiry.schedules = Some(Schedules::new());
-            self.rescan_schedules(0, now)?;
+            self.replay_schedules(Schedules::new(), 0, Some(now), now)?;
         }
         Ok(())
     }
@@ -545,21 +538,6 @@ impl FileStore {
             }
         }
         Ok(())
-    }
-
-    /// Reads the schedules of all messages from `from` on.
-    pub(super) fn rescan_schedules(&mut self, from: u64, now: Timestamp) -> StoreResult<()> {
-        let Some(mut schedules) = self.expiry.schedules.take() else { return Ok(()) };
-        let result = self.scan_headers(
-            from,
-            |block| block.schedules > 0,
-            |seq, time, s, header| {
-                schedules.recover(seq, s, header, time, now);
-            },
-        );
-        schedules.arm(now);
-        self.expiry.schedules = Some(schedules);
-        result
     }
 
     fn scan_headers(

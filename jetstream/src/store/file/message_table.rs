@@ -23,8 +23,14 @@ use crate::types::MessageTtl;
 use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 
 /// The header fields that a table keeps.
-const FIELDS: [&str; 4] =
-    [headers::TTL, headers::SCHEDULE, headers::SCHEDULE_TIME_ZONE, headers::STREAM_SOURCE];
+const FIELDS: [&str; 6] = [
+    headers::TTL,
+    headers::SCHEDULE,
+    headers::SCHEDULE_TIME_ZONE,
+    headers::SCHEDULER,
+    headers::SCHEDULE_NEXT,
+    headers::STREAM_SOURCE,
+];
 
 /// A message without its payload.
 #[derive(Debug, Clone, Copy)]
@@ -147,6 +153,11 @@ impl MessageTable {
     pub(super) fn get(&self, seq: u64) -> Option<Outline<'_>> {
         let at = self.rows.binary_search_by_key(&seq, |row| row.seq).ok()?;
         Some(self.outline(&self.rows[at]))
+    }
+
+    /// The sequence and outline of each message.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (u64, Outline<'_>)> {
+        self.rows.iter().map(move |row| (row.seq, self.outline(row)))
     }
 
     /// The outlines of the messages from sequence `from` on.

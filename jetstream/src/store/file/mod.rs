@@ -19,6 +19,7 @@
 //!
 //! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`,
 //! `subject_index`, `scan`, `sketch`, `point_read` (one block in memory, or one record of it),
+//! `schedules` (firing and recovering them),
 //! `append` (write path), `sync`, `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`
 //! (removal), `repair` (lost messages), `lookup`, `counts`, `prefetch` (queries), `index_db`,
 //! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
@@ -64,6 +65,7 @@ mod recovery;
 mod remove;
 mod repair;
 mod scan;
+mod schedules;
 mod sketch;
 mod snapshot;
 mod sources;

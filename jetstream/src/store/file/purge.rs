@@ -462,9 +462,12 @@ impl FileStore {
         }
         synced?;
 
-        // Other messages may get these sequences, and must not inherit a time to live.
+        // Other messages may get these sequences, and must not inherit a time to live or a schedule.
         if let Some(wheel) = &mut self.expiry.ttls {
             wheel.truncate(seq);
+        }
+        if let Some(schedules) = &mut self.expiry.schedules {
+            schedules.retain(|it| it <= seq);
         }
         self.expiry.forget_proposals();
         self.maintenance.emptied = true;

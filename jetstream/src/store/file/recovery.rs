@@ -672,14 +672,9 @@ impl FileStore {
             let path = self.paths.schedules_db();
             let (schedules, high) =
                 self.read_timers(&path, "message scheduling", Schedules::decode);
-            self.expiry.schedules = Some(schedules);
-            let from = high.max(self.totals.first.seq);
-            if self.totals.messages > 0 && from < next {
-                self.rescan_schedules(from, now)?;
-            }
-            if let Some(schedules) = &mut self.expiry.schedules {
-                schedules.arm(now);
-            }
+            // Beside a current index, the file is lost and not just unwritten. So firings may be gone.
+            let since = (high == 0 && self.index.is_on_disk()).then_some(now);
+            self.replay_schedules(schedules, high, since, now)?;
         }
         Ok(())
     }

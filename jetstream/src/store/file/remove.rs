@@ -128,6 +128,7 @@ impl FileStore {
         }
 
         self.tidy()?;
+        self.expiry.saves_schedules = true;
         self.sync_now()?;
         // The journal may have the message too.
         let scrubbed = self.disk.journal().map_or(Ok(()), Journal::scrub);

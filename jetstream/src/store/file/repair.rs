@@ -303,7 +303,10 @@ impl FileStore {
             }
 
             let now = Timestamp::from_nanos(self.now);
-            self.expiry.on_stored(seq, *timestamp, message, &self.config, now);
+            self.expiry.track(seq, *timestamp, message, &self.config, now);
+            if let Some(schedules) = &mut self.expiry.schedules {
+                schedules.on_restored(seq, subject, header, *timestamp, now);
+            }
             self.lost.sequences.remove(&seq);
             self.effects
                 .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });

@@ -29,7 +29,7 @@ use crate::disk::{Disk, OpenMode, read_full_at};
 use crate::store::RandomSource;
 use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 const COMPRESSED: u8 = 1;
 const WITHOUT_IDS: u8 = 2;
 

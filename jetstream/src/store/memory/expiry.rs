@@ -118,7 +118,7 @@ impl MemoryStore {
             for (sequence, slot) in self.slots.from(0) {
                 let record = Record(&slot.record);
                 let (subject, header) = (record.subject(), record.header());
-                schedules.recover(sequence, subject, header, record.timestamp(), now);
+                schedules.replay(sequence, subject, header, record.timestamp(), now);
             }
             schedules.arm(now);
             self.schedules = Some(schedules);

@@ -10,6 +10,7 @@
 use super::{BatchPosition, NotApplied, ReplicatedMessage, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::StorageType;
+use crate::schedules::ScheduleEvent;
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
@@ -486,6 +487,11 @@ impl Stream {
             };
 
             self.last_sequence = sequence;
+            if fields.schedule.is_some() {
+                let event =
+                    ScheduleEvent::Committed { sequence, header: header.clone(), timestamp: time };
+                self.store.record_schedule_event(event, now);
+            }
             if fields.stream_source.is_some() && self.config.sources.is_empty() {
                 self.record_source_position(&header, stored.timestamp);
             }

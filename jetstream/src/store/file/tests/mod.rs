@@ -16,6 +16,7 @@ mod ranges;
 mod recovery;
 mod removal;
 mod restart;
+mod schedules;
 mod sources;
 mod space;
 mod start_reads;

@@ -206,6 +206,7 @@ fn step(rig: &mut Rig, random: &mut TestRandom) {
         3 => header("Nats-Schedule: @every 1000h\r\nNats-TTL: 1h"),
         4 => header(&format!("Nats-Stream-Source: A {pick} > > key")),
         5 => header(&format!("Nats-TTL: 90s\r\nNats-Stream-Source: B {pick} > > key")),
+        6 => super::schedules::firing(&format!("key.{}", pick % 30), "2100-01-01T00:00:00Z"),
         _ => String::new(),
     };
     let _ = match random.below(20) {
