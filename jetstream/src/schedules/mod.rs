@@ -4,7 +4,8 @@
 //! identifies it. The store tells [`Schedules`] of every message it stores and removes, asks
 //! [`Schedules::next_deadline`] when to call [`Schedules::fire`], and hands what that returns to
 //! the stream, which publishes it. A schedule that was handed out rests until the stream has
-//! stored the published message (whose header re-arms it) or the server changes roles.
+//! stored the published message (whose header re-arms it), reports another outcome as a
+//! [`ScheduleEvent`], or the server changes roles.
 //!
 //! File layout, integers little endian:
 //! ```text
@@ -35,6 +36,8 @@ use std::time::Duration;
 /// Firings are looked for at most this often, so that they do not slow down storing.
 pub const MIN_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The wait after a refused firing begins at a second, and doubles this many times.
+const MAX_DOUBLINGS: u32 = 4;
 /// The value of [`headers::SCHEDULE_NEXT`] that ends a schedule.
 const NEXT_PURGE: &str = "purge";
 /// The payloads of one firing; the other schedules stay due. Small schedules can all copy one large
@@ -44,6 +47,8 @@ const MAX_FIRED_BYTES: usize = 8 << 20;
 /// than copying, and the published message lacks those fields.
 const COST_OF_PARSING: usize = 16;
 const USUAL_HEADER_BYTES: usize = 256;
+/// The bytes of an entry in the file besides its subject.
+const MAX_ENTRY_OVERHEAD: usize = 22;
 
 /// Why the contents of `sched.db` cannot be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -70,7 +75,7 @@ impl From<WheelDecodeError> for ScheduleDecodeError {
 
 /// The messages schedules refer to.
 pub trait ScheduleSource {
-    /// The message at a sequence, if it is still held.
+    /// The schedule at a sequence, unless it is gone or cancelled.
     fn message(&mut self, sequence: u64) -> StoreResult<Option<StoredMessage>>;
     /// The last message of a subject.
     fn last_message(&mut self, subject: &[u8]) -> StoreResult<Option<StoredMessage>>;
@@ -100,25 +105,58 @@ impl ScheduledMessage {
     }
 }
 
+/// What a stream knows about a schedule, and its store cannot tell from the messages that it stores.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ScheduleEvent {
+    /// The firing of the schedule at this sequence got no sequence, and must be tried again.
+    Refused(StreamSequence),
+    /// A firing with this header has only used up a sequence, because no consumer wants it.
+    Skipped(Bytes),
+    /// The schedule that was just stored comes from the log, where all its firings follow. So it
+    /// counts from its own time, however late it is applied. A backup or a catch-up may lack them.
+    Committed {
+        /// The sequence of the schedule.
+        sequence: StreamSequence,
+        /// The header block of the schedule.
+        header: Bytes,
+        /// The time that the leader gave the schedule.
+        timestamp: Timestamp,
+    },
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Schedule {
     sequence: u64,
     next: Timestamp,
+    /// When to hand it out: at `next`, or later after a refusal.
+    due: Timestamp,
     /// Handed out, and not yet stored.
     in_flight: bool,
 }
 
+impl Schedule {
+    fn set_due(&mut self, due: Timestamp, wheel: &mut TimeWheel) {
+        wheel.remove(self.sequence, self.due);
+        wheel.insert(self.sequence, due);
+        self.due = due;
+    }
+}
+
 /// The schedules of one stream.
 ///
-/// Invariants: `wheel` holds exactly the `next` and `sequence` of each schedule, and
+/// Invariants: `wheel` holds exactly the `due` and `sequence` of each schedule, and
 /// `subjects` the way from sequence to subject.
 #[derive(Clone, Debug, Default)]
 pub struct Schedules {
     by_subject: BTreeMap<Box<[u8]>, Schedule>,
     subjects: BTreeMap<u64, Box<[u8]>>,
     wheel: TimeWheel,
+    /// How often the present firing was refused, by the sequence of its schedule.
+    refusals: BTreeMap<u64, u32>,
     /// When to fire next; moved forward only by [`Schedules::fire`].
     deadline: Option<Timestamp>,
+    /// A message has re-armed or cancelled a schedule since [`Schedules::take_unsaved`].
+    is_unsaved: bool,
 }
 
 impl Schedules {
@@ -151,42 +189,40 @@ impl Schedules {
         timestamp: Timestamp,
         now: Timestamp,
     ) {
+        self.replay(sequence, subject, header, timestamp, now);
+        if !header.is_empty() {
+            self.arm(now);
+        }
+    }
+
+    /// Does [`Schedules::on_stored`] without setting the deadline. A new repeating schedule leaves
+    /// out its times before `since`. That is `timestamp` if all its firings are replayed too.
+    pub fn replay(
+        &mut self,
+        sequence: u64,
+        subject: &[u8],
+        header: &[u8],
+        timestamp: Timestamp,
+        since: Timestamp,
+    ) {
         if header.is_empty() && self.by_subject.is_empty() {
             return;
         }
-        match next_firing(header, timestamp, now) {
-            Ok(Some(firing)) => {
-                self.insert(sequence, subject, firing.at());
-                self.arm(now);
-            }
-            Ok(None) | Err(_) => {
-                if !headers::has_value(header, headers::SCHEDULER) {
-                    self.remove_subject(subject);
-                }
-            }
+
+        let firing = next_firing(header, timestamp, since).ok().flatten();
+        if self.by_subject.contains_key(subject) && (firing.is_some() || ends_schedule(header)) {
+            self.remove_subject(subject);
+            self.is_unsaved = true;
         }
-        self.rearm_published(header, now);
+        if let Some(firing) = firing {
+            self.insert(sequence, subject, firing.at());
+        }
+        self.on_fired(header);
     }
 
-    /// A message that a repeating schedule published tells when that schedule is due again.
-    fn rearm_published(&mut self, header: &[u8], now: Timestamp) {
-        let Some(next) = headers::value(header, headers::SCHEDULE_NEXT) else { return };
-        let Some(next) = std::str::from_utf8(next).ok().and_then(|next| DateTime::parse(next).ok())
-        else {
-            return;
-        };
-        let Some(subject) = headers::value(header, headers::SCHEDULER) else { return };
-        let Some(schedule) = self.by_subject.get_mut(subject) else { return };
-        let next = next.to_timestamp();
-        self.wheel.remove(schedule.sequence, schedule.next);
-        self.wheel.insert(schedule.sequence, next);
-        schedule.next = next;
-        schedule.in_flight = false;
-        self.arm(now);
-    }
-
-    /// Takes in a message found while a stream is opened.
-    pub fn recover(
+    /// Does [`Schedules::on_stored`] for a lost message that is back, unless later ones have
+    /// overtaken it.
+    pub fn on_restored(
         &mut self,
         sequence: u64,
         subject: &[u8],
@@ -194,16 +230,76 @@ impl Schedules {
         timestamp: Timestamp,
         now: Timestamp,
     ) {
-        if let Ok(Some(firing)) = next_firing(header, timestamp, now) {
-            self.insert(sequence, subject, firing.at());
+        let is_replaced = self.get(subject).is_some_and(|(newer, _)| newer > sequence);
+        let scheduler = headers::value(header, headers::SCHEDULER).and_then(|it| self.get(it));
+        let has_gone_on =
+            scheduler.is_some_and(|(newer, next)| newer > sequence || next > timestamp);
+        if !is_replaced && !has_gone_on {
+            self.on_stored(sequence, subject, header, timestamp, now);
         }
     }
 
+    /// A message that a schedule published tells when that schedule is due again, if ever.
+    fn on_fired(&mut self, header: &[u8]) {
+        let Some(next) = headers::value(header, headers::SCHEDULE_NEXT) else { return };
+        let Some(subject) = headers::value(header, headers::SCHEDULER) else { return };
+        if next == NEXT_PURGE.as_bytes() {
+            // A crash may come before the stream has purged it.
+            self.remove_subject(subject);
+            return;
+        }
+
+        let Some(next) = std::str::from_utf8(next).ok().and_then(|next| DateTime::parse(next).ok())
+        else {
+            return;
+        };
+        let Some(schedule) = self.by_subject.get_mut(subject) else { return };
+        let next = next.to_timestamp();
+        schedule.next = next;
+        schedule.in_flight = false;
+        schedule.set_due(next, &mut self.wheel);
+        self.refusals.remove(&schedule.sequence);
+        self.is_unsaved = true;
+    }
+
+    /// Takes note of what the stream reports.
+    pub fn on_event(&mut self, event: ScheduleEvent, now: Timestamp) {
+        match event {
+            ScheduleEvent::Refused(sequence) => self.retry_later(sequence.get(), now),
+            ScheduleEvent::Skipped(header) => self.on_fired(&header),
+            ScheduleEvent::Committed { sequence, header, timestamp } => {
+                if let Some(subject) = self.subjects.get(&sequence.get()).cloned()
+                    && let Ok(Some(Firing::Repeating(next))) =
+                        next_firing(&header, timestamp, timestamp)
+                {
+                    self.insert(sequence.get(), &subject, next);
+                }
+            }
+        }
+        self.arm(now);
+    }
+
+    fn retry_later(&mut self, sequence: u64, now: Timestamp) {
+        let Some(subject) = self.subjects.get(&sequence) else { return };
+        // A store may fail after it has taken the firing, which has then re-armed the schedule.
+        let Some(schedule) = self.by_subject.get_mut(subject).filter(|it| it.in_flight) else {
+            return;
+        };
+
+        let refusals = self.refusals.entry(sequence).or_default();
+        let wait = Duration::from_secs(1 << MAX_DOUBLINGS.min(*refusals));
+        *refusals = refusals.saturating_add(1);
+        schedule.in_flight = false;
+        schedule.set_due(now.saturating_add(wait), &mut self.wheel);
+    }
+
     fn insert(&mut self, sequence: u64, subject: &[u8], next: Timestamp) {
+        self.remove(sequence);
         self.remove_subject(subject);
         self.wheel.insert(sequence, next);
         self.subjects.insert(sequence, subject.into());
-        self.by_subject.insert(subject.into(), Schedule { sequence, next, in_flight: false });
+        self.by_subject
+            .insert(subject.into(), Schedule { sequence, next, due: next, in_flight: false });
     }
 
     /// The message at `sequence` is gone.
@@ -216,8 +312,17 @@ impl Schedules {
     /// Removes the schedule of a subject.
     pub fn remove_subject(&mut self, subject: &[u8]) {
         if let Some(schedule) = self.by_subject.remove(subject) {
-            self.wheel.remove(schedule.sequence, schedule.next);
+            self.wheel.remove(schedule.sequence, schedule.due);
+            self.refusals.remove(&schedule.sequence);
             self.subjects.remove(&schedule.sequence);
+        }
+    }
+
+    /// Keeps only the schedules whose sequences are still stored.
+    pub fn retain(&mut self, is_stored: impl Fn(u64) -> bool) {
+        let gone: Vec<u64> = self.subjects.keys().copied().filter(|it| !is_stored(*it)).collect();
+        for sequence in gone {
+            self.remove(sequence);
         }
     }
 
@@ -252,29 +357,38 @@ impl Schedules {
     /// The wall clock was set: what is due by it now may be due sooner.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.hasten(&mut self.deadline);
+        for subject in self.refusals.keys().filter_map(|sequence| self.subjects.get(sequence)) {
+            if let Some(schedule) = self.by_subject.get_mut(subject) {
+                let next = schedule.next;
+                schedule.set_due(next, &mut self.wheel);
+            }
+        }
     }
 
-    /// What is due by `now`, by ascending sequence. Schedules that cannot be carried out are
-    /// dropped.
+    /// What is due by `now`, by ascending sequence. Refused firings come last, so that they do not
+    /// crowd out the others. Schedules that cannot be carried out are dropped.
     pub fn fire(
         &mut self,
         now: Timestamp,
         source: &mut dyn ScheduleSource,
     ) -> Vec<ScheduledMessage> {
-        let mut due: Vec<(u64, Timestamp)> = self.wheel.expired(now).collect();
+        let mut due: Vec<(Option<u32>, u64)> = self
+            .wheel
+            .expired(now)
+            .map(|(sequence, _)| (self.refusals.get(&sequence).copied(), sequence))
+            .collect();
         due.sort_unstable();
 
         let mut messages = Vec::new();
         let mut bytes = 0;
-        for (sequence, at) in due {
+        for (_, sequence) in due {
             if bytes >= MAX_FIRED_BYTES {
                 break;
             }
 
-            let subject = self.subjects.get(&sequence);
-            let Some(subject) = subject.filter(|subject| {
-                self.by_subject.get(*subject).is_some_and(|schedule| !schedule.in_flight)
-            }) else {
+            let Some(subject) = self.subjects.get(&sequence) else { continue };
+            let Some(&Schedule { next: at, in_flight: false, .. }) = self.by_subject.get(subject)
+            else {
                 continue;
             };
             let subject = subject.clone();
@@ -315,6 +429,20 @@ impl Schedules {
         out
     }
 
+    /// Does [`Schedules::encode`] if a message has re-armed or cancelled a schedule since the last
+    /// call, and the entries take no more than `max_bytes`.
+    pub fn take_unsaved(&mut self, high_sequence: u64, max_bytes: usize) -> Option<Vec<u8>> {
+        if !self.is_unsaved {
+            return None;
+        }
+        let mut left = max_bytes;
+        for subject in self.by_subject.keys() {
+            left = left.checked_sub(subject.len() + MAX_ENTRY_OVERHEAD)?;
+        }
+        self.is_unsaved = false;
+        Some(self.encode(high_sequence))
+    }
+
     /// Reads what [`Schedules::encode`] wrote: the schedules and the high sequence.
     pub fn decode(bytes: &[u8]) -> Result<(Schedules, u64), ScheduleDecodeError> {
         let mut input = bytes;
@@ -323,7 +451,6 @@ impl Schedules {
         for _ in 0..count {
             let (subject, next, sequence) =
                 take_entry(&mut input).ok_or(WheelDecodeError::UnexpectedEof)?;
-            schedules.remove(sequence);
             schedules.insert(sequence, subject, next);
         }
         Ok((schedules, high_sequence))
@@ -335,9 +462,15 @@ impl Schedules {
         assert_eq!(self.by_subject.len(), self.wheel.len());
         for (subject, schedule) in &self.by_subject {
             assert_eq!(self.subjects.get(&schedule.sequence), Some(subject));
-            assert!(self.wheel.clone().remove(schedule.sequence, schedule.next));
+            assert!(self.wheel.clone().remove(schedule.sequence, schedule.due));
         }
+        assert!(self.refusals.keys().all(|sequence| self.subjects.contains_key(sequence)));
     }
+}
+
+/// Whether a message ends the schedule of its subject. What another schedule publishes does not.
+pub(crate) fn ends_schedule(header: &[u8]) -> bool {
+    !headers::has_value(header, headers::SCHEDULER)
 }
 
 fn take_entry<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], Timestamp, u64)> {
@@ -386,7 +519,8 @@ fn scheduled_message(
     headers::remove(&mut header, headers::TTL);
     headers::remove(&mut header, headers::ROLLUP);
 
-    headers::append(&mut header, headers::SCHEDULER, &text(Some(schedule.subject())));
+    // The schedule is found again by these bytes, which need not be UTF-8.
+    parser::headers::append(&mut header, headers::SCHEDULER.as_bytes(), schedule.subject());
     match firing {
         Firing::Once(_) => headers::append(&mut header, headers::SCHEDULE_NEXT, NEXT_PURGE),
         Firing::Repeating(next) => {

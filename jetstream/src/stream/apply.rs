@@ -207,6 +207,7 @@ impl Stream {
 
         self.last_sequence = sequence;
         self.record_source_position(&proposal.header, now);
+        self.record_skipped_firing(&proposal.header, now);
         self.record_message_id(actions.message_id, sequence, now);
         self.drain_store();
 
@@ -458,7 +459,7 @@ impl Stream {
             StoreEffect::ProposeExpiry(expired) => self.propose_expiry(expired),
             StoreEffect::ProposeRemoval { sequence } => self.expired.push_back(sequence),
             StoreEffect::Publish { subject, header, payload, cause } => {
-                let from = Origin::Internal;
+                let from = if cause.is_schedule { Origin::Schedule } else { Origin::Marker };
                 let reply = Bytes::new();
                 let message = Inbound { subject, reply, header, payload, from };
                 self.internal.push_back((message, cause));

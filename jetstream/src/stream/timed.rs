@@ -4,14 +4,18 @@
 //!
 //! Invariant: such a message gets its sequence only while its [`Cause`] holds. A leader checks that
 //! once no write of the cause's subject is in flight, so it also holds at that place of the log.
+//!
+//! Invariant: a store asks only once for a scheduled message, so it learns of every outcome.
 
 use super::{Inbound, Published, Stream};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
+use crate::schedules::{ScheduleEvent, ends_schedule};
 use crate::store::Cause;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::util::time::Timestamp;
+use bytes::Bytes;
 
 impl Stream {
     /// Stores or proposes a timer's message, unless its cause is gone or has a successor.
@@ -21,9 +25,34 @@ impl Stream {
         cause: &Cause,
         now: Timestamp,
     ) -> Published {
+        let published = self.publish_if_cause_holds(message, cause, now);
+        if cause.is_schedule && published.sequence().is_none() && published != Published::Staged {
+            self.store.record_schedule_event(ScheduleEvent::Refused(cause.sequence), now);
+        }
+        published
+    }
+
+    /// Lets a schedule go on if the message that no consumer wants is its firing.
+    pub(super) fn record_skipped_firing(&mut self, header: &Bytes, now: Timestamp) {
+        if self.config.allow_msg_schedules && headers::has_value(header, headers::SCHEDULER) {
+            self.store.record_schedule_event(ScheduleEvent::Skipped(header.clone()), now);
+        }
+    }
+
+    fn publish_if_cause_holds(
+        &mut self,
+        message: Inbound,
+        cause: &Cause,
+        now: Timestamp,
+    ) -> Published {
         if self.store.next_sequence_from(cause.sequence) != Some(cause.sequence) {
             return Published::Handled;
         }
+        if !cause.is_schedule && self.would_misplace_marker(cause) {
+            self.expired.push_back(cause.sequence);
+            return Published::Handled;
+        }
+
         match self.has_successor(cause) {
             Ok(false) => {
                 let published = self.publish_single(message, now);
@@ -43,10 +72,16 @@ impl Stream {
                     "JetStream stream '{} > {}' postpones a marker or a scheduled message: {error}",
                     self.context.account, self.config.name
                 ));
-                self.store.reset_proposals();
             }
         }
         Published::Handled
+    }
+
+    /// Whether a replica on a Go server would transform the marker's subject again. It would keep
+    /// the expired message, and remove those of another subject.
+    fn would_misplace_marker(&mut self, cause: &Cause) -> bool {
+        self.replica_status().has_go_member
+            && self.transformed(cause.subject.clone()) != cause.subject
     }
 
     /// Whether the subject of `cause` has got a message since the timer ran.
@@ -56,8 +91,7 @@ impl Stream {
         while seen < self.last_sequence
             && let Some(next) = self.store.load_next(&filter, seen.next())?.found()
         {
-            // What one schedule publishes on the subject of another does not replace that.
-            if !(cause.is_schedule && headers::has_value(next.header(), headers::SCHEDULER)) {
+            if !cause.is_schedule || ends_schedule(next.header()) {
                 return Ok(true);
             }
             seen = next.sequence();

@@ -214,6 +214,50 @@ fn a_schedule_repeats_until_it_is_deleted() {
 }
 
 #[test]
+fn a_refused_firing_is_tried_again() {
+    let config = json!({ "allow_msg_schedules": true, "max_msg_size": 400 });
+    on_each_kind_of_stream(config, |cluster| {
+        let large = "x".repeat(390);
+        cluster.send("s.data", "", &large);
+        cluster.send("s.plan", &format!("{DUE}\r\nNats-Schedule-Source: s.data"), "plan");
+        assert_eq!(cluster.content("S"), [large.as_str(), "plan"]);
+
+        cluster.send("s.data", "", "small");
+        cluster.seconds(17);
+        assert_eq!(cluster.content("S"), [large.as_str(), "small", "small"]);
+    });
+}
+
+#[test]
+fn a_schedule_goes_on_after_firings_that_no_consumer_wants() {
+    let config = json!({ "allow_msg_schedules": true, "retention": "interest" });
+    on_each_kind_of_stream(config, |cluster| {
+        cluster.add_consumer(json!({ "filter_subject": "s.plan" }));
+        cluster.send("s.plan", "Nats-Schedule: @every 10s\r\nNats-Schedule-Target: s.target", "");
+        cluster.seconds(32);
+        assert_eq!(cluster.extent("S"), [1, 1, 4]);
+    });
+}
+
+#[test]
+fn a_schedule_that_falls_due_after_a_kill_fires_once() {
+    for replicas in [1, 3] {
+        let config = json!({ "allow_msg_schedules": true, "num_replicas": replicas });
+        let mut cluster = TestCluster::with_stream(config);
+        let lines = "Nats-Schedule: @every 100s\r\nNats-Schedule-Target: s.target";
+        cluster.send("s.plan", lines, "job");
+        (0..3).for_each(|server| cluster.kill(server, false));
+        cluster.seconds(110);
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.seconds(20);
+        assert_eq!(cluster.content("S"), ["job"; 2]);
+
+        cluster.restart_all(false);
+        assert_eq!(cluster.content("S"), ["job"; 2]);
+    }
+}
+
+#[test]
 fn a_publisher_can_cancel_a_schedule_and_nothing_else() {
     let cancel =
         |scheduler: &str| format!("Nats-Schedule-Next: purge\r\nNats-Scheduler: {scheduler}");

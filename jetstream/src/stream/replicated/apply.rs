@@ -10,6 +10,7 @@
 use super::{BatchPosition, NotApplied, ReplicatedMessage, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::StorageType;
+use crate::schedules::ScheduleEvent;
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
@@ -449,6 +450,7 @@ impl Stream {
         if committed.verdict == Verdict::NoInterest {
             self.last_sequence = self.store.skip_no_interest(sequence, committed.timestamp)?;
             self.record_source_position(&proposal.header, committed.timestamp);
+            self.record_skipped_firing(&proposal.header, now);
             self.record_message_id(actions.message_id, sequence, committed.timestamp);
             self.drain_store();
             if allows_rollup {
@@ -485,6 +487,11 @@ impl Stream {
             };
 
             self.last_sequence = sequence;
+            if fields.schedule.is_some() {
+                let event =
+                    ScheduleEvent::Committed { sequence, header: header.clone(), timestamp: time };
+                self.store.record_schedule_event(event, now);
+            }
             if fields.stream_source.is_some() && self.config.sources.is_empty() {
                 self.record_source_position(&header, stored.timestamp);
             }

@@ -17,6 +17,7 @@ mod ranges;
 mod recovery;
 mod removal;
 mod restart;
+mod schedules;
 mod sources;
 mod space;
 mod start_reads;
