@@ -258,6 +258,11 @@ impl StreamBuilder {
         now: Timestamp,
     ) -> Result<(), ApiError> {
         let ConsumerBackup { name, created, mut config, state } = backup;
+        // A mirror or source may still listen on the old subject, and would acknowledge new messages
+        // under sequences that it knows. Silence makes it ask, and so learn of the restore.
+        if config.sourcing && config.is_push() && name.starts_with("JS_") {
+            config.deliver_subject.push('R');
+        }
         let checked = self.check_consumer(plan, &name, &mut config);
         checked.map_err(|error| not_added(&name, error))?;
         self.memory_bytes += encoded_size(&config) as u64 + state.entries() as u64 * ENTRY_BYTES;

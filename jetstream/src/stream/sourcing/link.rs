@@ -3,6 +3,7 @@
 //! A link is idle, waits for the time of its next attempt, waits for the reply to a request, or
 //! receives. Whatever goes wrong leads back to waiting for the next attempt.
 
+use super::delivery::Delivery;
 use super::names::index_name;
 use super::request::Kind;
 use crate::api::error::{ApiError, ErrorKind};
@@ -138,6 +139,8 @@ pub(super) struct Link {
     unanswered: Option<(Bytes, Timestamp)>,
     /// Why a mirror differs from its origin, although it follows it.
     pub(super) divergence: Option<ApiError>,
+    /// The origin's sequence after which the consumer has started; 0 if unknown.
+    pub(super) consumer_start: u64,
     /// The last delivery of the consumer.
     pub(super) delivered: u64,
     /// How many messages the origin has that are not here yet.
@@ -182,6 +185,7 @@ impl Link {
             silent: None,
             unanswered: None,
             divergence: None,
+            consumer_start: 0,
             delivered: 0,
             lag: 0,
             last_seen: None,
@@ -223,6 +227,19 @@ impl Link {
 || source.subject_transforms.iter().any(|it| it.source.is_empty() || takes(&it.source))
 // Stores differ in which filters match such a subject.
 || !is_valid_literal_subject(subject)
+    }
+
+    /// Whether the link receives from a durable consumer, which takes its acknowledgements.
+    pub(super) fn is_durable(&self) -> bool {
+        matches!(self.phase, Phase::Receiving { is_durable: true, .. })
+    }
+
+    /// Whether a first delivery shows that the durable consumer has started again. It may then be
+    /// that of another stream, under the same name and subject, and only a request can tell.
+    pub(super) fn counts_anew(&self, delivery: &Delivery<'_>) -> bool {
+        self.is_durable()
+            && (delivery.consumer_sequence <= self.delivered
+                || delivery.stream_sequence <= self.consumer_start)
     }
 
     /// Waits for the next attempt; `jitter` is shorter than [`JITTER`].

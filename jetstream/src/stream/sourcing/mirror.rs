@@ -33,6 +33,9 @@ impl Stream {
         if link.consumer != delivery.consumer || delivery.deliveries > 1 {
             return;
         }
+        if link.counts_anew(&delivery) {
+            return self.retry(number, now);
+        }
 
         let lag = link.lag;
         let origin_sequence = link.origin_sequence;

@@ -384,8 +384,8 @@ impl Stream {
         let delivered = headers::value(&message.header, headers::LAST_CONSUMER);
         let delivered = delivered.and_then(super::publish_headers::number).unwrap_or(0);
 
-        // A consumer that was provided may have been made anew, under the same name and subject.
-        let starts_anew = delivered == 0 && link.source.consumer.is_some();
+        // A durable consumer may have been made anew, under the same name and subject.
+        let starts_anew = delivered == 0 && link.is_durable();
         let has_ended = message.header == headers::ORIGIN_STEPS_DOWN;
         if has_ended || ((delivered > 0 || starts_anew) && delivered != link.delivered) {
             link.next_sequence = link.origin_sequence.saturating_add(1);

@@ -364,6 +364,7 @@ impl Stream {
         self.outbox.push(StreamEffect::Subscribe { id: deliveries, subject });
         let Some(link) = self.sourcing.link_mut(number) else { return };
         link.connected(deliveries, name, config.is_durable(), now);
+        link.consumer_start = start;
         link.origin_sequence = match kind {
             Kind::Mirror => start.max(last),
             Kind::Source => start.max(link.origin_sequence),

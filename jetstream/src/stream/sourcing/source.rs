@@ -18,6 +18,10 @@ impl Stream {
         if link.consumer != delivery.consumer || delivery.deliveries > 1 {
             return;
         }
+        if link.counts_anew(&delivery) {
+            link.next_sequence = link.origin_sequence.saturating_add(1);
+            return self.retry(number, now);
+        }
 
         let origin_sequence = link.origin_sequence;
         let taken = link.taken;
@@ -26,11 +30,6 @@ impl Stream {
         if delivery.stream_sequence <= origin_sequence {
             if is_next {
                 link.delivered = delivery.consumer_sequence;
-            } else if delivery.consumer_sequence <= delivered && link.source.consumer.is_some() {
-                // The consumer that was provided counts anew, and may be that of another stream.
-                // What it delivers must not be acknowledged unseen.
-                link.next_sequence = origin_sequence.saturating_add(1);
-                self.retry(number, now);
             }
             return;
         }

@@ -993,3 +993,50 @@ fn the_search_for_the_time_of_a_position_takes_turns() {
         assert_eq!(taken(&bench), u64::from(!is_removed));
     }
 }
+
+/// Answers a request with a durable consumer that starts after `start`.
+fn offer_durable(
+    bench: &mut Bench,
+    request: &Request,
+    start: u64,
+    fields: &[(&str, &str)],
+) -> Option<SubscriptionId> {
+    let mut config = request.config();
+    config["durable_name"] = "C".into();
+    let body =
+        serde_json::json!({ "name": "C", "config": config, "delivered": { "stream_seq": start } });
+    subscription_in(&receive(bench, request.responses, "", "", &header(fields), &body.to_string()))
+}
+
+/// A copy that has the messages 1 to 3, and asks for its durable consumer again.
+fn asking_again(config: StreamConfig) -> (Bench, Request) {
+    let mut bench = Bench::new(config);
+    let asked = request(&mut bench);
+    let on = offer_durable(&mut bench, &asked, 0, &[]).expect("a subscription");
+    for number in 1..=3 {
+        deliver(&mut bench, on, "foo", number, number, &[]);
+    }
+    let asked = requests(&mut bench, seconds(4)).remove(0);
+    (bench, asked)
+}
+
+/// The copy passed over the new messages of a restored work queue, and acknowledged them.
+#[test]
+fn a_durable_consumer_that_starts_again_is_asked_for_again() {
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        for sign in ["sequence", "count", "heartbeat"] {
+            let (mut bench, asked) = asking_again(config.clone());
+            let on = offer_durable(&mut bench, &asked, 3, &[]).expect("a subscription");
+            deliver(&mut bench, on, "foo", 4, 1, &[]);
+            assert!(!is_waiting(&bench));
+
+            let heartbeat = b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 0\r\n\r\n";
+            match sign {
+                "sequence" => deliver(&mut bench, on, "foo", 2, 2, &[]),
+                "count" => deliver(&mut bench, on, "foo", 4, 1, &[]),
+                _ => receive(&mut bench, on, "", "", heartbeat, ""),
+            };
+            assert!(is_waiting(&bench), "{sign}");
+        }
+    }
+}
