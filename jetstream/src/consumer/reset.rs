@@ -1,5 +1,6 @@
 //! Resetting a consumer to another sequence.
 
+use super::config::request::EARLIER_START;
 use super::info::{RESET_TYPE, ResetResponse};
 use super::pending_scan::Pass;
 use super::progress::Progress;
@@ -12,7 +13,7 @@ use crate::config::{DeliverPolicy, RetentionPolicy};
 use crate::consumer::store::run::DeliveryRun;
 use crate::gojson;
 use crate::types::StreamSequence;
-use crate::util::time::Timestamp;
+use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
 use parser::compat::json_read;
 use parser::compat::json_read::{Kind, Value};
@@ -96,9 +97,34 @@ impl Consumer {
     /// that the reply shows as delivered for stored.
     pub(crate) fn reset_for_source(&mut self, turn: &mut Turn<'_>) {
         let is_waiting = self.config().sourcing && !self.config().direct && !self.is_active();
-        if is_waiting && !self.is_silent() && !self.progress.delivered().consumer.is_zero() {
-            // Only a reset to a given sequence can be refused.
-            let _ = self.reset_to(turn, None);
+        if !is_waiting || self.is_silent() {
+            return;
+        }
+        let earlier = self.earlier_start(turn);
+        if earlier.is_some() || !self.progress.delivered().consumer.is_zero() {
+            self.move_to(turn, earlier);
+        }
+    }
+
+    /// The sequence that [`EARLIER_START`] names, if the ack floor has passed it.
+    pub(super) fn earlier_start(&mut self, turn: &mut Turn<'_>) -> Option<StreamSequence> {
+        let start = self.config().metadata.get(EARLIER_START)?;
+        let found = match start.parse::<u64>() {
+            Ok(sequence) => Ok(StreamSequence::new(sequence)),
+            Err(_) => turn.store.sequence_from_time(DateTime::parse(start).ok()?.to_timestamp()),
+        };
+        match found {
+            Ok(sequence) => {
+                let first = sequence.max(turn.store.fast_state().first_seq);
+                (first <= self.progress.floor.stream).then_some(first)
+            }
+            Err(error) => {
+                self.warn(format!(
+                    "JetStream consumer '{}' could not find its new start: {error}",
+                    self.label()
+                ));
+                None
+            }
         }
     }
 
@@ -110,7 +136,15 @@ impl Consumer {
         if let Some(sequence) = sequence {
             self.check_reset(turn, sequence)?;
         }
+        Ok(self.move_to(turn, sequence))
+    }
 
+    /// Resets the consumer whatever its deliver policy is. Returns the sequence to deliver next.
+    pub(super) fn move_to(
+        &mut self,
+        turn: &mut Turn<'_>,
+        sequence: Option<StreamSequence>,
+    ) -> StreamSequence {
         let first = self.restart(sequence);
         let run = self.run_after_reset(first);
         self.progress = Progress::starting_at(first);
@@ -149,7 +183,7 @@ impl Consumer {
 
         self.recount(turn);
         self.ready = true;
-        Ok(first)
+        first
     }
 
     /// Proposes a reset to `first`. That ends any run, so one that survives is recorded again.

@@ -135,8 +135,10 @@ impl Consumer {
             self.caught_up = false;
         }
         if new.sourcing && !new.direct {
-            // A source that requests its consumer again resumes after its ack floor.
-            let _ = self.reset_to(turn, None);
+            // A source that requests its consumer again resumes after its ack floor at the latest.
+            let is_request = old.deliver_subject != new.deliver_subject;
+            let earlier = if is_request { self.earlier_start(turn) } else { None };
+            self.move_to(turn, earlier);
         }
         if changes_filters {
             if self.retention == RetentionPolicy::Interest {

@@ -7,6 +7,10 @@ use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy, StreamConfig};
 const CREATE: [&str; 4] = ["$JS", "API", "CONSUMER", "CREATE"];
 const DURABLE_CREATE: [&str; 5] = ["$JS", "API", "CONSUMER", "DURABLE", "CREATE"];
 
+/// The metadata with which a request moves the durable consumer of a mirror or source before its
+/// configured start: a sequence or a time. A Go replica would refuse a change of the start itself.
+pub(crate) const EARLIER_START: &str = "_nats.sourcing.start";
+
 /// How a consumer is asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Form {
@@ -118,8 +122,24 @@ pub(crate) fn prepare_sourcing(
 pub(crate) fn keep_unchangeable(config: &mut ConsumerConfig, current: &ConsumerConfig) {
     config.pause_until = current.pause_until;
     if config.sourcing && config.is_durable() {
+        if let Some(start) = earlier_start(config, current) {
+            config.metadata.insert(EARLIER_START, &start);
+        }
         config.deliver_policy = current.deliver_policy;
         config.opt_start_seq = current.opt_start_seq;
         config.opt_start_time = current.opt_start_time;
     }
+}
+
+/// The value of [`EARLIER_START`], if the requested start may lie before the current one.
+fn earlier_start(requested: &ConsumerConfig, current: &ConsumerConfig) -> Option<String> {
+    if requested.opt_start_seq > 0 {
+        let sequence = requested.opt_start_seq;
+        return (sequence < current.opt_start_seq).then(|| sequence.to_string());
+    }
+    let [time, current_time] =
+        [requested, current].map(|it| it.opt_start_time.map(|time| time.to_timestamp()));
+    // No time is earlier than any.
+    let is_earlier = current.opt_start_seq > 1 || time < current_time;
+    is_earlier.then(|| time.map_or_else(|| "1".to_owned(), |time| time.to_string()))
 }

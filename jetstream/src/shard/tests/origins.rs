@@ -315,3 +315,25 @@ fn a_source_goes_back_once_in_a_restored_origin_whatever_else_its_stream_stores(
         assert_eq!(origins(&mut server, "ALL"), [7]);
     }
 }
+
+/// The update was accepted, and ignored.
+#[test]
+fn a_source_that_has_copied_nothing_follows_an_update_of_its_start() {
+    for retention in ["limits", "workqueue"] {
+        for (source, first) in [
+            (json!({"name": "O"}), 1),
+            (json!({"name": "O", "opt_start_seq": 2}), 2),
+            (json!({"name": "O", "opt_start_time": "2020-01-01T00:00:00Z"}), 1),
+        ] {
+            let mut server = TestServer::new();
+            server.stream(json!({"name": "O", "subjects": ["foo"], "retention": retention}));
+            server.publish_many("foo", 3);
+            server.stream(json!({"name": "S", "sources": [{"name": "O", "opt_start_seq": 99}]}));
+            server.seconds(3);
+            server.change("S", &json!({"sources": [source]}));
+            server.seconds(3);
+            let expected: Vec<u64> = (first..=3).collect();
+            assert_eq!(origins(&mut server, "S"), expected, "{retention} {source}");
+        }
+    }
+}

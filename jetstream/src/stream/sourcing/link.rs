@@ -196,6 +196,13 @@ impl Link {
         }
     }
 
+    /// Takes over an updated start, which applies if the origin is recreated.
+    pub(super) fn with_start_of(mut self, source: &StreamSource) -> Self {
+        self.source.opt_start_seq = source.opt_start_seq;
+        self.source.opt_start_time = source.opt_start_time;
+        self
+    }
+
     /// The subject under which a message of the origin is stored.
     pub(super) fn transformed(&self, subject: &Bytes, mut random: impl FnMut() -> u32) -> Bytes {
         // Only the transform from `>` to `>` takes an invalid subject, and it changes nothing.

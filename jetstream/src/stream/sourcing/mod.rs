@@ -168,9 +168,15 @@ impl Stream {
         let mut added = Vec::new();
         for (number, source) in self.config.sources.clone().iter().enumerate() {
             let name = names::index_name(source);
-            let is_same = |link: &Link| link.kind == Kind::Source && link.index_name == name;
+            // A source that has copied nothing follows a change of its start.
+            let start = |it: &StreamSource| (it.opt_start_seq, it.opt_start_time);
+            let is_same = |link: &Link| {
+                link.kind == Kind::Source
+                    && link.index_name == name
+                    && (link.taken > 0 || start(&link.source) == start(source))
+            };
             let link = match existing.iter().position(is_same) {
-                Some(position) => existing.swap_remove(position),
+                Some(position) => existing.swap_remove(position).with_start_of(source),
                 None => {
                     added.push(number);
                     Link::new(Kind::Source, source)

@@ -39,6 +39,10 @@ impl Stream {
         link.record_request(now);
         if link.kind == Kind::Mirror {
             link.origin_sequence = last;
+        } else if link.taken > 0 || !link.is_position_lost {
+            // What the last consumer has skipped may be other messages by now.
+            link.origin_sequence = link.taken;
+            link.next_sequence = link.taken.saturating_add(1);
         }
 
         let is_provided = link.source.consumer.is_some();

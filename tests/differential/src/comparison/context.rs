@@ -120,6 +120,28 @@ impl Context<'_> {
         configs.windows(2).any(|pair| pair[0][setting] != pair[1][setting])
     }
 
+    /// Returns whether an update changed the start of `M`'s first source before it had copied anything.
+    pub(super) fn has_moved_unused_start(&self) -> bool {
+        let mut old = &Value::Null;
+        let mut has_copied = false;
+        for (step, seen) in self.observed_steps() {
+            let config = &seen["reply"][0]["body"]["config"];
+            if step.by != User::Neighbour && config["name"] == "M" {
+                let new = &config["sources"][0];
+                // Two recent times look alike once they are normalised.
+                let is_moved = old["opt_start_seq"] != new["opt_start_seq"]
+                    || (step.sends("sources") && new["opt_start_time"] == "<time>")
+                    || old["opt_start_time"] != new["opt_start_time"];
+                if is_moved && !has_copied && old["name"] == new["name"] {
+                    return true;
+                }
+                old = new;
+            }
+            has_copied = !seen["state"]["M"]["sources"][0]["seq"].is_null();
+        }
+        false
+    }
+
     /// Returns a number of a stream's state: before the step, on the left and on the right.
     pub(super) fn stream_numbers(&self, stream: &str, field: &str) -> [Option<u64>; 3] {
         let sides = [self.history.last(), Some(self.left), Some(self.right)];

@@ -485,6 +485,14 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "A source that has copied nothing follows an update of its start at once",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            (at.has("state/M/sources/") || at.has("JS_SRC")) && cx.has_moved_unused_start()
+        },
+    },
+    Deliberate {
         sentence: "`first_seq` applies only to a new stream",
         effect: Effect::Diverges,
         modes: WITH_GO,

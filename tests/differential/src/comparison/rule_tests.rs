@@ -167,3 +167,14 @@ fn only_a_consumer_in_memory_skips_its_backlog_in_a_go_cluster() {
         assert_eq!(history.allows(Mode::GoCluster, "state/A.C/num_pending", 0), in_memory);
     }
 }
+
+#[test]
+fn only_a_source_that_has_copied_nothing_follows_a_new_start() {
+    let config = |start: u64| json!({"sources": [{"name": "A", "opt_start_seq": start}]});
+    for (copied, start, is_allowed) in [(None, 2, true), (None, 4, false), (Some(4), 2, false)] {
+        let history = History::default()
+            .create("M", config(4), json!({"sources": [{"seq": copied}]}))
+            .create("M", config(start), json!({"sources": {"0": {"seq": 9}}}));
+        assert_eq!(history.allows(Mode::Go, "state/M/sources/0/seq", 8), is_allowed);
+    }
+}
