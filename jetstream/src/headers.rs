@@ -58,6 +58,8 @@ pub const STREAM_SOURCE: &str = "Nats-Stream-Source";
 pub const STREAM_IDENTITY: &str = "Nats-Stream-Identity";
 /// Tells a mirror or source where its origin was restored. The Go server does not know it.
 pub const STREAM_RESTORED: &str = "Nats-Stream-Restored";
+/// Tells a mirror or source where and when its origin's messages begin. The Go server does not know it.
+pub const STREAM_START: &str = "Nats-Stream-Start";
 /// The API level the sender relies on.
 pub const REQUIRED_API_LEVEL: &str = "Nats-Required-Api-Level";
 /// Who sent a message that came through an import.

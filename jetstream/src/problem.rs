@@ -146,7 +146,7 @@ kinds! {
     /// A mirror or source receives nothing from its origin.
     OriginUnreachable = "origin_unreachable", Warning, Account, 4, "Origin is unreachable",
         "Bring the origin back, or mend the link or import that leads to it.";
-    /// A mirror has other messages than its restored origin.
+    /// A mirror has other messages than its restored or recreated origin.
     MirrorDiverged = "mirror_diverged", Warning, Account, 0, "Mirror differs from its origin",
         "Delete the mirror, and create it again.";
     /// No stream stores a consumer's dead letters.

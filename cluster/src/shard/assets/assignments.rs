@@ -501,6 +501,12 @@ impl Hosting {
                 let hosted =
                     cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out);
                 let (id, is_new) = ready!(hosted)?;
+                if is_new
+                    && is_restart
+                    && let Some(emptied) = cx.engine.replica(id)
+                {
+                    emptied.set_emptied(cx.now);
+                }
 
                 // Where there are other peers, the group's next leader reports the loss.
                 let has_no_copy =

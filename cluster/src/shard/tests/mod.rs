@@ -30,6 +30,7 @@ pub(crate) mod mixed;
 pub(crate) mod moves;
 mod one_reply;
 pub(crate) mod operator;
+mod origin_histories;
 mod outages;
 mod placement;
 pub(crate) mod quiescence;

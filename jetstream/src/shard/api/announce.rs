@@ -92,7 +92,7 @@ impl<'a> ReplyTo<'a> {
             .consumer()
             .and_then(|id| entry.consumers.get(id))
             .is_some_and(|c| c.consumer.config().sourcing);
-        let header = if is_sourcing { entry.stream.origin_header() } else { Vec::new() };
+        let header = if is_sourcing { entry.stream.history_header() } else { Vec::new() };
         entry.hold(awaited, self.respond(&call, json).with_header(header), cx);
     }
 

@@ -65,7 +65,11 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let mut header = Vec::new();
         if requested.config.is_internal() {
             check_identity(&entry.stream.identity(), request.header)?;
-            header = entry.stream.origin_header();
+            header = if requested.config.sourcing {
+                entry.stream.history_header()
+            } else {
+                entry.stream.origin_header()
+            };
         }
 
         let mut config = match entry.plan_requested_consumer(&requested, cx)? {
@@ -312,10 +316,10 @@ fn end_reset(
     });
     let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
 
-    // A mirror does not ask for the identity, but must learn of a restore.
+    // Not every mirror asks for the identity, but each must learn of a restore.
     let is_wanted = headers::value(header, headers::STREAM_IDENTITY).is_some()
         || entry.stream.restore_point().is_some();
-    let identity = if is_done && is_wanted { entry.stream.origin_header() } else { Vec::new() };
+    let identity = if is_done && is_wanted { entry.stream.history_header() } else { Vec::new() };
     let account = cx.settings.replies_in(&entry.account);
     let response = PendingReply::to_reset(account, reply.clone(), json).with_header(identity);
     match entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {

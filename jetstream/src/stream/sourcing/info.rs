@@ -59,14 +59,14 @@ fn finding_of(link: &Link) -> Option<Finding> {
         let cause = format!("It receives nothing from {origin}: {why}.");
         Finding::new(problem::Kind::OriginUnreachable, cause)
     };
-    let finding = match (&link.phase, &link.error) {
-        (Phase::Idle, _) => return None,
-        (_, Some(error)) => unreachable(&error.description),
-        (Phase::Waiting { .. } | Phase::Asking { .. }, None) => unreachable("no reply"),
-        (Phase::Receiving { .. }, None) => {
-            let cause = format!("It follows {origin}: {}.", link.divergence.as_ref()?.description);
+    let finding = match (&link.phase, link.error.as_ref(), &link.divergence) {
+        (Phase::Idle, ..) | (Phase::Receiving { .. }, None, None) => return None,
+        (_, Some(error), _) => unreachable(&error.description),
+        (_, None, Some(divergence)) => {
+            let cause = format!("It differs from {origin}: {}.", divergence.description);
             Finding::new(problem::Kind::MirrorDiverged, cause)
         }
+        (Phase::Waiting { .. } | Phase::Asking { .. }, None, None) => unreachable("no reply"),
     };
     Some(finding.with_item(origin))
 }

@@ -137,8 +137,13 @@ pub(super) struct Link {
     pub(super) silent: Option<SilentConsumer>,
     /// The flow control reply that the origin is waiting for, and since when.
     unanswered: Option<(Bytes, Timestamp)>,
-    /// Why a mirror differs from its origin, although it follows it.
+    /// Why a mirror differs from its origin.
     pub(super) divergence: Option<ApiError>,
+    /// The first of the origin's sequences that a mirror has used for another message. While there
+    /// is one, the mirror takes no deliveries.
+    pub(super) conflict: Option<u64>,
+    /// The origin has said where its history starts, which a Go server and version 0.1 do not.
+    pub(super) knows_history: bool,
     /// The origin's sequence after which the consumer has started; 0 if unknown.
     pub(super) consumer_start: u64,
     /// The last delivery of the consumer.
@@ -185,6 +190,8 @@ impl Link {
             silent: None,
             unanswered: None,
             divergence: None,
+            conflict: None,
+            knows_history: false,
             consumer_start: 0,
             delivered: 0,
             lag: 0,
@@ -247,6 +254,17 @@ impl Link {
         self.is_durable()
             && (delivery.consumer_sequence <= self.delivered
                 || delivery.stream_sequence <= self.consumer_start)
+    }
+
+    /// Whether a source has dealt with this message before. In doubt it has not: a duplicate is
+    /// better than the acknowledgement of a message that was never stored.
+    pub(super) fn has_seen(&self, delivery: &Delivery<'_>) -> bool {
+        let may_be_other = || {
+            !self.knows_history
+                && self.is_durable()
+                && self.taken_time.is_some_and(|time| time < delivery.timestamp)
+        };
+        delivery.stream_sequence <= self.origin_sequence && !may_be_other()
     }
 
     /// Waits for the next attempt; `jitter` is shorter than [`JITTER`].

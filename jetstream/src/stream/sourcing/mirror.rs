@@ -44,7 +44,7 @@ impl Stream {
             if delivery.consumer_sequence == delivered.saturating_add(1) {
                 link.delivered = delivery.consumer_sequence;
             }
-            return;
+            return self.check_repeated(number, &delivery, now);
         }
         if delivery.stream_sequence > origin_sequence.saturating_add(1) {
             if delivery.consumer_sequence != delivered.saturating_add(1) {

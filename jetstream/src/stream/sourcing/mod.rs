@@ -5,6 +5,7 @@
 //! [`StreamEffect::Unsubscribe`], and hands what comes in to [`Stream::received`].
 
 mod delivery;
+mod history;
 mod info;
 mod link;
 mod mirror;
@@ -45,6 +46,8 @@ pub(super) struct Sourcing {
     next_subscription: u64,
     /// For the mirrors and sources of which this stream is the origin.
     restore_point: Option<Box<RestorePoint>>,
+    /// See [`Stream::set_emptied`].
+    emptied: Option<Timestamp>,
 }
 
 impl Sourcing {

@@ -2,7 +2,7 @@
 //!
 //! A restored stream has the messages of its predecessor up to some sequence, and gives the later
 //! sequences to other messages. It says so in its replies to mirrors and sources. A source then
-//! resumes at that sequence at the latest; a mirror that is past it reports an error.
+//! resumes at that sequence at the latest; a mirror that is past it stops.
 
 use super::link::{Link, Phase};
 use super::recovery::has_sourced_since;
@@ -68,6 +68,20 @@ impl RestorePoint {
     /// The restore point in an origin's reply, if it has a valid one.
     pub(super) fn of_header(header: &[u8]) -> Option<RestorePoint> {
         serde_json::from_slice(headers::value(header, headers::STREAM_RESTORED)?).ok()
+    }
+
+    /// The first sequence that means another message to a mirror which had reached `sequence` at
+    /// `time`, and the error for that.
+    pub(super) fn conflict(&self, sequence: u64, time: Timestamp) -> Option<(u64, ApiError)> {
+        let is_ahead = sequence > self.last_seq && time < self.time;
+        is_ahead.then(|| (self.last_seq.saturating_add(1), self.mirror_error()))
+    }
+
+    fn mirror_error(&self) -> ApiError {
+        ErrorKind::MirrorConsumerSetupFailed.with(format!(
+            "the origin was restored to sequence {}, and the mirror has other messages after that",
+            self.last_seq
+        ))
     }
 
     /// The sequence after which a source must resume in the restored stream, unless it does so
@@ -187,11 +201,7 @@ impl Stream {
         }
         let next =
             self.store.load_next(&SubjectFilter::All, StreamSequence::new(last_seq).next())?;
-        Ok(next.found().filter(|message| message.timestamp() < time).map(|_| {
-            ErrorKind::MirrorConsumerSetupFailed.with(format!(
-                "the origin was restored to sequence {last_seq}, and the mirror has other messages after that"
-            ))
-        }))
+        Ok(next.found().filter(|message| message.timestamp() < time).map(|_| point.mirror_error()))
     }
 }
 

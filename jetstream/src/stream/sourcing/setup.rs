@@ -1,6 +1,7 @@
 //! Requesting a consumer from an origin, and handling the response.
 
 use super::RestorePoint;
+use super::history::HistoryStart;
 use super::link::{Level, Phase, REPEAT_INTERVAL, REPLY_TIMEOUT, RESET_TIMEOUT};
 use super::request::{self, CreateResponse, Kind};
 use crate::api::error::{ApiError, ErrorKind};
@@ -120,6 +121,10 @@ impl Stream {
                 headers::append(&mut header, headers::STREAM_IDENTITY, &link.identity);
             }
             Level::Sourcing => headers::append(&mut header, headers::REQUIRED_API_LEVEL, "4"),
+            // The reply to a reset describes the origin only if the request has this field.
+            Level::Any if requested.is_none() && link.kind == Kind::Mirror => {
+                headers::append(&mut header, headers::STREAM_IDENTITY, "");
+            }
             Level::Any => {}
         }
         self.send_now(Outbound { subject, reply: reply.clone(), header: header.into(), payload });
@@ -143,7 +148,8 @@ impl Stream {
         match link.kind {
             // An existing mirror resumes; a configured start applies only to a new one.
             Kind::Mirror if state.messages > 0 || !state.first_seq.is_zero() => {
-                start_sequence = state.last_seq.next().get();
+                // An interest stream must keep what a mirror cannot store.
+                start_sequence = link.conflict.unwrap_or(state.last_seq.next().get());
             }
             Kind::Mirror if source.opt_start_seq > 0 => start_sequence = source.opt_start_seq,
             Kind::Mirror => start_time = source.opt_start_time,
@@ -239,25 +245,23 @@ impl Stream {
         }
         link.identity = String::from_utf8_lossy(identity).into_owned();
 
-        let (asks_again, divergence) = match (link.kind, RestorePoint::of_header(header)) {
-            (_, None) => (false, Ok(None)),
-            (Kind::Source, Some(point)) => (self.resume_restored(number, &point), Ok(None)),
-            (Kind::Mirror, Some(point)) => (false, self.divergence(&point)),
+        let start = HistoryStart::of_header(header);
+        let point = RestorePoint::of_header(header);
+        link.knows_history = start.is_some();
+        let asks_again = match link.kind {
+            Kind::Source => {
+                start.is_some_and(|it| self.resume_emptied(number, &it))
+                    || point.is_some_and(|it| self.resume_restored(number, &it))
+            }
+            Kind::Mirror => self.check_mirror(number, start.as_ref(), point.as_ref()),
         };
-        let divergence = divergence.unwrap_or_else(|error| {
-            let text = format!("the mirror cannot be compared with its restored origin: {error}");
-            Some(ErrorKind::MirrorConsumerSetupFailed.with(text))
-        });
 
         let Some(link) = self.sourcing.link_mut(number) else { return false };
         let is_recreated = link.former.take().is_some();
-        let had_diverged = std::mem::replace(&mut link.divergence, divergence.clone()).is_some();
         let origin = crate::quote::quote(&link.source.name);
         let stream = format!("'{} > {}'", self.context.account, self.config.name);
         if asks_again {
             self.retry(number, now);
-        } else if let Some(error) = divergence.filter(|_| !had_diverged) {
-            self.warn(format!("JetStream stream {stream} differs from {origin}: {error}"));
         } else if is_recreated {
             self.warn(format!(
                 "JetStream source stream {origin} for stream {stream} was recreated, resetting source state"

@@ -25,9 +25,10 @@ impl Stream {
 
         let origin_sequence = link.origin_sequence;
         let taken = link.taken;
+        let taken_time = link.taken_time;
         let delivered = link.delivered;
         let is_next = delivery.consumer_sequence == delivered.saturating_add(1);
-        if delivery.stream_sequence <= origin_sequence {
+        if link.has_seen(&delivery) {
             if is_next {
                 link.delivered = delivery.consumer_sequence;
             }
@@ -77,6 +78,7 @@ impl Stream {
                     link.delivered = delivered;
                     link.origin_sequence = origin_sequence;
                     link.taken = taken;
+                    link.taken_time = taken_time;
                     link.next_sequence = delivery.stream_sequence;
                 }
                 self.retry(number, now);

@@ -568,7 +568,8 @@ fn provided_consumer_is_reset_and_must_use_flow_control() {
         assert_eq!(requested.subject(), "$JS.API.CONSUMER.RESET.O.DUR");
         let is_source = bench.stream.mirror_info(START).is_none();
         let expected = "NATS/1.0\r\nNats-Required-Api-Level: 5\r\nNats-Stream-Identity: \r\n\r\n";
-        assert_eq!(requested.message.header, if is_source { expected } else { "" });
+        let of_mirror = "NATS/1.0\r\nNats-Stream-Identity: \r\n\r\n";
+        assert_eq!(requested.message.header, if is_source { expected } else { of_mirror });
         assert_eq!(requested.message.payload, "");
         let with = |policy: &str| {
             format!(
@@ -1038,5 +1039,65 @@ fn a_durable_consumer_that_starts_again_is_asked_for_again() {
             };
             assert!(is_waiting(&bench), "{sign}");
         }
+    }
+}
+
+/// What an origin says that has started without its messages at `time`.
+fn emptied_at(time: Timestamp, sequence: u64, may_lag: bool) -> String {
+    serde_json::json!({ "sequence": sequence, "time": time, "emptied": time, "may_lag": may_lag })
+        .to_string()
+}
+
+#[test]
+fn a_copy_goes_back_only_if_its_origin_has_used_its_sequences_again() {
+    let [before, after] = [START.saturating_sub(seconds(9)), START.saturating_add(seconds(2))];
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        for (start, asks_for) in [
+            (emptied_at(before, 1, false), None),
+            (emptied_at(after, 4, false), None),
+            (emptied_at(after, 1, true), Some(4)),
+            (emptied_at(after, 1, false), Some(1)),
+        ] {
+            let (mut bench, asked) = asking_again(config.clone());
+            offer_durable(&mut bench, &asked, 3, &[(headers::STREAM_START, start.as_str())]);
+            let next = requests(&mut bench, seconds(3)).pop();
+            let next = next.map(|it| it.config()["opt_start_seq"].as_u64().unwrap_or(1));
+            assert_eq!(next, asks_for, "{start}");
+        }
+    }
+}
+
+#[test]
+fn a_mirror_stops_until_its_origin_begins_after_its_last_sequence() {
+    let (mut bench, mut asked) = asking_again(mirror(origin("O")));
+    let time = START.saturating_add(seconds(2));
+    for (first, wait, has_error) in [(1, 3, true), (3, 13, true), (4, 3, false)] {
+        let start = emptied_at(time, first, false);
+        let fields = [(headers::STREAM_START, start.as_str())];
+        assert_eq!(offer_durable(&mut bench, &asked, 0, &fields), None);
+        let info = bench.stream.mirror_info(bench.now).expect("a mirror");
+        assert_eq!(info.error.is_some(), has_error, "{first}");
+        asked = requests(&mut bench, seconds(wait)).remove(0);
+        assert_eq!(asked.config()["opt_start_seq"], first);
+    }
+    let start = emptied_at(time, 4, false);
+    let fields = [(headers::STREAM_START, start.as_str())];
+    assert!(offer_durable(&mut bench, &asked, 3, &fields).is_some());
+}
+
+/// A Go server does not say that it has lost its messages.
+#[test]
+fn a_later_message_under_a_known_sequence_is_stored_or_not_acknowledged() {
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        let is_mirror = config.mirror.is_some();
+        let (mut bench, asked) = asking_again(config);
+        let on = offer_durable(&mut bench, &asked, 0, &[]).expect("a subscription");
+        deliver(&mut bench, on, "foo", 1, 1, &[]);
+        assert!(!is_waiting(&bench) && bench.held().len() == 3, "a repetition");
+
+        let later = format!("$JS.ACK.O.C.1.2.2.{}.0", bench.now.nanos());
+        receive(&mut bench, on, "foo", &later, b"", "other");
+        assert_eq!(is_waiting(&bench), is_mirror);
+        assert_eq!(bench.held().len(), if is_mirror { 3 } else { 4 });
     }
 }

@@ -1,0 +1,134 @@
+//! An origin gives sequences that its copy has seen to other messages.
+//!
+//! A source then stores each message once. A mirror stops, says so, and leaves the new messages in
+//! the origin.
+
+use super::features::restore;
+use super::script::{merged, numbers};
+use super::test_cluster::TestCluster;
+use serde_json::{Value, json};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Event {
+    Restore,
+    RestoreWithoutConsumers,
+    Recreate,
+    /// The origin is in memory, and all its servers restart.
+    Restart,
+}
+
+fn publish(cluster: &mut TestCluster, count: usize) {
+    let acks = cluster.send_all(&vec![("s.a", "", "x"); count]);
+    assert_eq!(acks.iter().filter(|ack| ack["error"].is_null()).count(), count);
+    cluster.seconds(3);
+}
+
+/// The copy `T` gets four messages of `S`. After the event, `S` gets five more.
+fn check(servers: usize, replicas: usize, retention: &str, event: Event, is_mirror: bool) {
+    println!("{servers} servers, R{replicas}, {retention}, {event:?}, mirror: {is_mirror}");
+    let mut cluster =
+        if servers == 1 { TestCluster::standalone() } else { TestCluster::new(servers) };
+    let storage = if event == Event::Restart { "memory" } else { "file" };
+    let origin = json!({ "retention": retention, "num_replicas": replicas, "storage": storage });
+    let link = json!({ "name": "S" });
+    let link = if is_mirror { json!({ "mirror": link }) } else { json!({ "sources": [link] }) };
+    cluster.add_stream(origin.clone());
+    cluster.add_stream(merged(json!({ "name": "T", "num_replicas": servers }), link));
+    cluster.seconds(3);
+    publish(&mut cluster, 1);
+
+    match event {
+        Event::Restore | Event::RestoreWithoutConsumers => {
+            let inbox = cluster.subscribe(0, "backup");
+            let body =
+                json!({ "deliver_subject": "backup", "no_consumers": event != Event::Restore });
+            let backup = cluster.api(0, "STREAM.SNAPSHOT.S", &body.to_string());
+            cluster.seconds(2);
+            let chunks = cluster.take(inbox).into_iter().map(|chunk| chunk.payload);
+            let chunks: Vec<_> = chunks.filter(|chunk| !chunk.is_empty()).collect();
+            publish(&mut cluster, 3);
+            cluster.api(0, "STREAM.DELETE.S", "");
+            restore(&mut cluster, &backup["config"], &chunks);
+        }
+        Event::Recreate => {
+            publish(&mut cluster, 3);
+            cluster.api(0, "STREAM.DELETE.S", "");
+            cluster.add_stream(origin);
+        }
+        Event::Restart => {
+            publish(&mut cluster, 3);
+            let hosts = cluster.hosts("S");
+            hosts.iter().for_each(|server| cluster.kill(*server, false));
+            hosts.iter().for_each(|server| cluster.start(*server));
+            cluster.seconds(12);
+            cluster.leader_of("S");
+        }
+    }
+    // An interest stream keeps nothing until the consumer of its copy exists.
+    if retention == "interest" {
+        cluster.seconds(30);
+    }
+    publish(&mut cluster, 5);
+    cluster.seconds(40);
+
+    let left = cluster.api(0, "STREAM.INFO.S", "")["state"]["messages"].as_u64();
+    let copy = cluster.api(0, "STREAM.INFO.T", "");
+    if is_mirror {
+        assert_eq!(copy["state"]["messages"], 4, "{copy}");
+        assert!(copy["mirror"]["error"].to_string().contains("other messages"), "{copy}");
+        assert!(left >= Some(5), "{left:?}");
+    } else {
+        assert_eq!(copy["state"]["messages"], 9, "{copy}");
+        assert!(retention == "limits" || left == Some(0), "{left:?}");
+    }
+}
+
+fn check_all(servers: usize, replicas: usize, events: &[Event]) {
+    for event in events {
+        for retention in ["limits", "workqueue", "interest"] {
+            check(servers, replicas, retention, *event, false);
+            check(servers, replicas, retention, *event, true);
+        }
+    }
+}
+
+const REPLACEMENTS: [Event; 3] = [Event::Restore, Event::RestoreWithoutConsumers, Event::Recreate];
+
+#[test]
+fn no_message_of_a_replaced_origin_is_lost_on_a_single_server() {
+    check_all(1, 1, &REPLACEMENTS);
+}
+
+#[test]
+#[ignore = "long"]
+fn no_message_of_a_replaced_origin_is_lost_in_a_cluster() {
+    check_all(3, 1, &REPLACEMENTS);
+    check_all(3, 3, &REPLACEMENTS);
+}
+
+#[test]
+fn no_new_message_of_an_origin_in_memory_is_lost_after_its_restart() {
+    check_all(3, 1, &[Event::Restart]);
+    check_all(3, 3, &[Event::Restart]);
+}
+
+/// As after a failover: the new origin has another identity, and the same messages.
+#[test]
+fn a_mirror_follows_a_recreated_origin_that_has_the_same_history() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    for name in ["T", "SPARE"] {
+        cluster.add_stream(json!({ "name": name, "mirror": { "name": "S" } }));
+    }
+    cluster.fill(0..3);
+    assert_eq!(cluster.content("SPARE"), numbers(0..3));
+
+    cluster.call_ok("STREAM.DELETE.S", Value::Null);
+    cluster.edit("SPARE", json!({ "mirror": null }));
+    cluster.add_stream(json!({ "name": "S", "mirror": { "name": "SPARE" } }));
+    cluster.seconds(20);
+    cluster.edit("S", json!({ "mirror": null, "subjects": ["s.>"] }));
+    cluster.step_down("T");
+    cluster.fill(3..5);
+    cluster.seconds(5);
+    assert_eq!(cluster.content("T"), numbers(0..5));
+}
