@@ -47,7 +47,7 @@ fn info_of(link: &Link, now: Timestamp) -> StreamSourceInfo {
         active: link.last_seen.map_or(-1, |last_seen| {
             i64::try_from(now.saturating_since(last_seen).as_nanos()).unwrap_or(i64::MAX)
         }),
-        error: link.error.clone().or_else(|| link.divergence.clone()),
+        error: link.obstacle().or(link.divergence.as_ref()).cloned(),
         filter_subject: link.source.filter_subject.clone(),
         subject_transforms: link.source.subject_transforms.to_vec(),
     }
@@ -59,7 +59,7 @@ fn finding_of(link: &Link) -> Option<Finding> {
         let cause = format!("It receives nothing from {origin}: {why}.");
         Finding::new(problem::Kind::OriginUnreachable, cause)
     };
-    let finding = match (&link.phase, link.error.as_ref(), &link.divergence) {
+    let finding = match (&link.phase, link.obstacle(), &link.divergence) {
         (Phase::Idle, ..) | (Phase::Receiving { .. }, None, None) => return None,
         (_, Some(error), _) => unreachable(&error.description),
         (_, None, Some(divergence)) => {

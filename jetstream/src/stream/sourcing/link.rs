@@ -155,6 +155,8 @@ pub(super) struct Link {
     last_request: Option<Timestamp>,
     failures: u32,
     pub(super) error: Option<ApiError>,
+    /// Why the origin's next message is not stored. Unlike `error`, it outlasts a new request.
+    pub(super) refusal: Option<ApiError>,
     /// Whether `MirrorCaughtUp` has been emitted.
     pub(super) has_caught_up: bool,
 }
@@ -199,6 +201,7 @@ impl Link {
             last_request: None,
             failures: 0,
             error: None,
+            refusal: None,
             has_caught_up: false,
         }
     }
@@ -367,7 +370,22 @@ impl Link {
         }
     }
 
-    /// Resets the backoff, because the origin's consumer is back.
+    /// Records that the stream has refused the message at `origin_sequence`.
+    pub(super) fn record_refusal(&mut self, error: &ApiError) {
+        let kind = match self.kind {
+            Kind::Mirror => ErrorKind::MirrorConsumerSetupFailed,
+            Kind::Source => ErrorKind::SourceConsumerSetupFailed,
+        };
+        let sequence = self.origin_sequence;
+        self.refusal = Some(kind.with(format!("cannot store message {sequence}: {error}")));
+    }
+
+    /// Why the link gets no further, if it knows.
+    pub(super) fn obstacle(&self) -> Option<&ApiError> {
+        self.error.as_ref().or(self.refusal.as_ref())
+    }
+
+    /// Resets the backoff, because the next request must not wait.
     pub(super) fn reset_backoff(&mut self) {
         self.failures = 0;
     }

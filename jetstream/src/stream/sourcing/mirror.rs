@@ -81,7 +81,7 @@ impl Stream {
             timestamp: delivery.timestamp,
         };
 
-        match self.store_delivered(inbound, place, now) {
+        match self.store_delivered(number, inbound, place, now) {
             Published::Refused(error) => {
                 self.warn(format!(
                     "Error processing inbound mirror message for '{}' > '{}': {error}",

@@ -26,6 +26,7 @@ use super::apply::{BatchMember, StorePosition};
 use super::check::Refusal;
 use super::message::{Inbound, Outbound, Published, StreamEffect, SubscriptionId};
 use super::replicated::Queued;
+use crate::api::error::ErrorKind;
 use crate::config::{StreamConfig, StreamSource};
 use crate::headers;
 use crate::util::clock::ClockStep;
@@ -355,20 +356,36 @@ impl Stream {
         }
     }
 
-    /// Checks and stores a message of an origin. Nobody waits for a reply to a refusal.
+    /// Checks and stores the message at a link's position. A refusal shows in the link's info.
     fn store_delivered(
         &mut self,
+        number: usize,
         message: Inbound,
         place: StorePosition,
         now: Timestamp,
     ) -> Published {
         let subject = message.subject.clone();
-        match self.check(message, now) {
+        let checked = self.check(message, now);
+        let is_valid = checked.is_ok();
+        let published = match checked {
             Ok(proposal) => self.store_or_propose(proposal, subject, place, BatchMember::No, now),
             Err(Refusal::Error(error)) => Published::Refused(error),
             // It was sourced, or published here, before.
             Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),
+        };
+
+        if let Some(link) = self.sourcing.link_mut(number) {
+            match &published {
+                // A full stream is no error: it waits until there is room.
+                Published::Refused(error)
+                    if !is_valid || !error.is(ErrorKind::StreamStoreFailed) =>
+                {
+                    link.record_refusal(error);
+                }
+                _ => link.refusal = None,
+            }
         }
+        published
     }
 
     /// Answers flow control, and uses heartbeats to detect lost deliveries.
@@ -392,6 +409,10 @@ impl Stream {
         let is_unheard = link.heartbeat(wanted.as_ref(), now);
         let delivered = headers::value(&message.header, headers::LAST_CONSUMER);
         let delivered = delivered.and_then(super::publish_headers::number).unwrap_or(0);
+        if delivered == link.delivered {
+            // The origin has removed a message that was refused.
+            link.refusal = None;
+        }
 
         // A durable consumer may have been made anew, under the same name and subject.
         let starts_anew = delivered == 0 && link.is_durable();

@@ -7,6 +7,7 @@ use crate::headers;
 use crate::stream::Stream;
 use crate::stream::apply::StorePosition;
 use crate::stream::message::{Inbound, Origin, Published};
+use crate::stream::rules::MAX_HEADER_LEN;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 
@@ -52,6 +53,12 @@ impl Stream {
         let (name, identity) = (&link.index_name, &link.identity);
         let value = source_header(name, delivery.stream_sequence, &message.subject, identity);
         headers::append(&mut header, headers::STREAM_SOURCE, &value);
+        // No log entry holds a longer header, and one message must not stop its source for good.
+        // Only a counter cannot do without the field.
+        if header.len() > MAX_HEADER_LEN && !self.config.allow_msg_counter {
+            headers::remove(&mut header, headers::STREAM_SOURCE);
+        }
+
         let random = &mut self.random;
         let Some(link) = self.sourcing.link(number) else { return };
         let inbound = Inbound {
@@ -62,7 +69,7 @@ impl Stream {
             from: Origin::Source,
         };
 
-        match self.store_delivered(inbound, StorePosition::Next, now) {
+        match self.store_delivered(number, inbound, StorePosition::Next, now) {
             Published::Refused(error) => {
                 // A full stream is no error: its source waits until there is room.
                 if !error.is(ErrorKind::StreamStoreFailed) {

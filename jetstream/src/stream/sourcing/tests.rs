@@ -1101,3 +1101,37 @@ fn a_later_message_under_a_known_sequence_is_stored_or_not_acknowledged() {
         assert_eq!(bench.held().len(), if is_mirror { 3 } else { 4 });
     }
 }
+
+#[test]
+fn a_header_without_room_for_its_source_is_stored_as_it_is() {
+    let mut bench = Bench::new(sourcing(vec![origin("O")]));
+    let asked = request(&mut bench);
+    let on = connect(&mut bench, &asked, 0);
+    let long = "x".repeat(65_500);
+    deliver(&mut bench, on, "foo", 1, 1, &[("X", long.as_str())]);
+    deliver(&mut bench, on, "foo", 2, 2, &[]);
+    assert_eq!(bench.held(), [1, 2]);
+    assert!(bench.header_of(1).contains(&long));
+}
+
+#[test]
+fn a_refused_message_shows_in_the_info_until_the_copy_is_past_it() {
+    let shown = |bench: &Bench| {
+        let stream = &bench.stream;
+        let info = stream.mirror_info(bench.now).or_else(|| stream.sources_info(bench.now).pop());
+        info.and_then(|it| it.error).map(|it| it.to_string())
+    };
+    let long = "x".repeat(200);
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        let mut bench = Bench::new(StreamConfig { max_msg_size: 100, ..config });
+        let asked = request(&mut bench);
+        let on = connect(&mut bench, &asked, 0);
+        deliver(&mut bench, on, "foo", 1, 1, &[("X", long.as_str())]);
+
+        let asked = requests(&mut bench, seconds(4)).remove(0);
+        let on = connect(&mut bench, &asked, 1);
+        assert!(shown(&bench).is_some_and(|it| it.starts_with("cannot store message 1: ")));
+        deliver(&mut bench, on, "foo", 2, 1, &[]);
+        assert_eq!(shown(&bench), None);
+    }
+}

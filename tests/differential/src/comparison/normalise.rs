@@ -85,7 +85,9 @@ impl Normaliser {
     pub fn value(&self, field: &str, value: &mut Value) {
         match value {
             Value::Object(fields) => {
-                fields.retain(|name, _| !self.is_left_out(field, name));
+                fields.retain(|name, value| {
+                    !self.is_left_out(field, name) && !is_refusal(field, value)
+                });
                 fields.iter_mut().for_each(|(name, value)| self.value(name, value));
             }
             Value::Array(list) if field == "replicas" => *value = list.len().into(),
@@ -175,6 +177,13 @@ impl Normaliser {
         headers["order"] = order.join(" ").into();
         headers
     }
+}
+
+/// Returns whether this is the error of a mirror or source that has refused a message. The Go
+/// server shows none, and ours ends on a timer.
+fn is_refusal(parent: &str, value: &Value) -> bool {
+    matches!(parent, "mirror" | "sources")
+        && value["description"].as_str().is_some_and(|it| it.starts_with("cannot store message"))
 }
 
 fn reply_subject(subject: &str) -> Value {
