@@ -3,6 +3,7 @@
 //! A link is idle, waits for the time of its next attempt, waits for the reply to a request, or
 //! receives. Whatever goes wrong leads back to waiting for the next attempt.
 
+use super::delivery::Delivery;
 use super::names::index_name;
 use super::request::Kind;
 use crate::api::error::{ApiError, ErrorKind};
@@ -136,8 +137,15 @@ pub(super) struct Link {
     pub(super) silent: Option<SilentConsumer>,
     /// The flow control reply that the origin is waiting for, and since when.
     unanswered: Option<(Bytes, Timestamp)>,
-    /// Why a mirror differs from its origin, although it follows it.
+    /// Why a mirror differs from its origin.
     pub(super) divergence: Option<ApiError>,
+    /// The first of the origin's sequences that a mirror has used for another message. While there
+    /// is one, the mirror takes no deliveries.
+    pub(super) conflict: Option<u64>,
+    /// The origin has said where its history starts, which a Go server and version 0.1 do not.
+    pub(super) knows_history: bool,
+    /// The origin's sequence after which the consumer has started; 0 if unknown.
+    pub(super) consumer_start: u64,
     /// The last delivery of the consumer.
     pub(super) delivered: u64,
     /// How many messages the origin has that are not here yet.
@@ -147,6 +155,8 @@ pub(super) struct Link {
     last_request: Option<Timestamp>,
     failures: u32,
     pub(super) error: Option<ApiError>,
+    /// Why the origin's next message is not stored. Unlike `error`, it outlasts a new request.
+    pub(super) refusal: Option<ApiError>,
     /// Whether `MirrorCaughtUp` has been emitted.
     pub(super) has_caught_up: bool,
 }
@@ -182,14 +192,25 @@ impl Link {
             silent: None,
             unanswered: None,
             divergence: None,
+            conflict: None,
+            knows_history: false,
+            consumer_start: 0,
             delivered: 0,
             lag: 0,
             last_seen: None,
             last_request: None,
             failures: 0,
             error: None,
+            refusal: None,
             has_caught_up: false,
         }
+    }
+
+    /// Takes over an updated start, which applies if the origin is recreated.
+    pub(super) fn with_start_of(mut self, source: &StreamSource) -> Self {
+        self.source.opt_start_seq = source.opt_start_seq;
+        self.source.opt_start_time = source.opt_start_time;
+        self
     }
 
     /// The subject under which a message of the origin is stored.
@@ -223,6 +244,30 @@ impl Link {
 || source.subject_transforms.iter().any(|it| it.source.is_empty() || takes(&it.source))
 // Stores differ in which filters match such a subject.
 || !is_valid_literal_subject(subject)
+    }
+
+    /// Whether the link receives from a durable consumer, which takes its acknowledgements.
+    pub(super) fn is_durable(&self) -> bool {
+        matches!(self.phase, Phase::Receiving { is_durable: true, .. })
+    }
+
+    /// Whether a first delivery shows that the durable consumer has started again. It may then be
+    /// that of another stream, under the same name and subject, and only a request can tell.
+    pub(super) fn counts_anew(&self, delivery: &Delivery<'_>) -> bool {
+        self.is_durable()
+            && (delivery.consumer_sequence <= self.delivered
+                || delivery.stream_sequence <= self.consumer_start)
+    }
+
+    /// Whether a source has dealt with this message before. In doubt it has not: a duplicate is
+    /// better than the acknowledgement of a message that was never stored.
+    pub(super) fn has_seen(&self, delivery: &Delivery<'_>) -> bool {
+        let may_be_other = || {
+            !self.knows_history
+                && self.is_durable()
+                && self.taken_time.is_some_and(|time| time < delivery.timestamp)
+        };
+        delivery.stream_sequence <= self.origin_sequence && !may_be_other()
     }
 
     /// Waits for the next attempt; `jitter` is shorter than [`JITTER`].
@@ -325,7 +370,22 @@ impl Link {
         }
     }
 
-    /// Resets the backoff, because the origin's consumer is back.
+    /// Records that the stream has refused the message at `origin_sequence`.
+    pub(super) fn record_refusal(&mut self, error: &ApiError) {
+        let kind = match self.kind {
+            Kind::Mirror => ErrorKind::MirrorConsumerSetupFailed,
+            Kind::Source => ErrorKind::SourceConsumerSetupFailed,
+        };
+        let sequence = self.origin_sequence;
+        self.refusal = Some(kind.with(format!("cannot store message {sequence}: {error}")));
+    }
+
+    /// Why the link gets no further, if it knows.
+    pub(super) fn obstacle(&self) -> Option<&ApiError> {
+        self.error.as_ref().or(self.refusal.as_ref())
+    }
+
+    /// Resets the backoff, because the next request must not wait.
     pub(super) fn reset_backoff(&mut self) {
         self.failures = 0;
     }

@@ -33,6 +33,9 @@ impl Stream {
         if link.consumer != delivery.consumer || delivery.deliveries > 1 {
             return;
         }
+        if link.counts_anew(&delivery) {
+            return self.retry(number, now);
+        }
 
         let lag = link.lag;
         let origin_sequence = link.origin_sequence;
@@ -41,7 +44,7 @@ impl Stream {
             if delivery.consumer_sequence == delivered.saturating_add(1) {
                 link.delivered = delivery.consumer_sequence;
             }
-            return;
+            return self.check_repeated(number, &delivery, now);
         }
         if delivery.stream_sequence > origin_sequence.saturating_add(1) {
             if delivery.consumer_sequence != delivered.saturating_add(1) {
@@ -78,7 +81,7 @@ impl Stream {
             timestamp: delivery.timestamp,
         };
 
-        match self.store_delivered(inbound, place, now) {
+        match self.store_delivered(number, inbound, place, now) {
             Published::Refused(error) => {
                 self.warn(format!(
                     "Error processing inbound mirror message for '{}' > '{}': {error}",

@@ -5,6 +5,7 @@
 //! [`StreamEffect::Unsubscribe`], and hands what comes in to [`Stream::received`].
 
 mod delivery;
+mod history;
 mod info;
 mod link;
 mod mirror;
@@ -25,6 +26,7 @@ use super::apply::{BatchMember, StorePosition};
 use super::check::Refusal;
 use super::message::{Inbound, Outbound, Published, StreamEffect, SubscriptionId};
 use super::replicated::Queued;
+use crate::api::error::ErrorKind;
 use crate::config::{StreamConfig, StreamSource};
 use crate::headers;
 use crate::util::clock::ClockStep;
@@ -45,6 +47,8 @@ pub(super) struct Sourcing {
     next_subscription: u64,
     /// For the mirrors and sources of which this stream is the origin.
     restore_point: Option<Box<RestorePoint>>,
+    /// See [`Stream::set_emptied`].
+    emptied: Option<Timestamp>,
 }
 
 impl Sourcing {
@@ -168,9 +172,15 @@ impl Stream {
         let mut added = Vec::new();
         for (number, source) in self.config.sources.clone().iter().enumerate() {
             let name = names::index_name(source);
-            let is_same = |link: &Link| link.kind == Kind::Source && link.index_name == name;
+            // A source that has copied nothing follows a change of its start.
+            let start = |it: &StreamSource| (it.opt_start_seq, it.opt_start_time);
+            let is_same = |link: &Link| {
+                link.kind == Kind::Source
+                    && link.index_name == name
+                    && (link.taken > 0 || start(&link.source) == start(source))
+            };
             let link = match existing.iter().position(is_same) {
-                Some(position) => existing.swap_remove(position),
+                Some(position) => existing.swap_remove(position).with_start_of(source),
                 None => {
                     added.push(number);
                     Link::new(Kind::Source, source)
@@ -346,20 +356,36 @@ impl Stream {
         }
     }
 
-    /// Checks and stores a message of an origin. Nobody waits for a reply to a refusal.
+    /// Checks and stores the message at a link's position. A refusal shows in the link's info.
     fn store_delivered(
         &mut self,
+        number: usize,
         message: Inbound,
         place: StorePosition,
         now: Timestamp,
     ) -> Published {
         let subject = message.subject.clone();
-        match self.check(message, now) {
+        let checked = self.check(message, now);
+        let is_valid = checked.is_ok();
+        let published = match checked {
             Ok(proposal) => self.store_or_propose(proposal, subject, place, BatchMember::No, now),
             Err(Refusal::Error(error)) => Published::Refused(error),
             // It was sourced, or published here, before.
             Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),
+        };
+
+        if let Some(link) = self.sourcing.link_mut(number) {
+            match &published {
+                // A full stream is no error: it waits until there is room.
+                Published::Refused(error)
+                    if !is_valid || !error.is(ErrorKind::StreamStoreFailed) =>
+                {
+                    link.record_refusal(error);
+                }
+                _ => link.refusal = None,
+            }
         }
+        published
     }
 
     /// Answers flow control, and uses heartbeats to detect lost deliveries.
@@ -383,9 +409,13 @@ impl Stream {
         let is_unheard = link.heartbeat(wanted.as_ref(), now);
         let delivered = headers::value(&message.header, headers::LAST_CONSUMER);
         let delivered = delivered.and_then(super::publish_headers::number).unwrap_or(0);
+        if delivered == link.delivered {
+            // The origin has removed a message that was refused.
+            link.refusal = None;
+        }
 
-        // A consumer that was provided may have been made anew, under the same name and subject.
-        let starts_anew = delivered == 0 && link.source.consumer.is_some();
+        // A durable consumer may have been made anew, under the same name and subject.
+        let starts_anew = delivered == 0 && link.is_durable();
         let has_ended = message.header == headers::ORIGIN_STEPS_DOWN;
         if has_ended || ((delivered > 0 || starts_anew) && delivered != link.delivered) {
             link.next_sequence = link.origin_sequence.saturating_add(1);

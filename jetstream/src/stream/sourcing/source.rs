@@ -7,6 +7,7 @@ use crate::headers;
 use crate::stream::Stream;
 use crate::stream::apply::StorePosition;
 use crate::stream::message::{Inbound, Origin, Published};
+use crate::stream::rules::MAX_HEADER_LEN;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 
@@ -18,19 +19,19 @@ impl Stream {
         if link.consumer != delivery.consumer || delivery.deliveries > 1 {
             return;
         }
+        if link.counts_anew(&delivery) {
+            link.next_sequence = link.origin_sequence.saturating_add(1);
+            return self.retry(number, now);
+        }
 
         let origin_sequence = link.origin_sequence;
         let taken = link.taken;
+        let taken_time = link.taken_time;
         let delivered = link.delivered;
         let is_next = delivery.consumer_sequence == delivered.saturating_add(1);
-        if delivery.stream_sequence <= origin_sequence {
+        if link.has_seen(&delivery) {
             if is_next {
                 link.delivered = delivery.consumer_sequence;
-            } else if delivery.consumer_sequence <= delivered && link.source.consumer.is_some() {
-                // The consumer that was provided counts anew, and may be that of another stream.
-                // What it delivers must not be acknowledged unseen.
-                link.next_sequence = origin_sequence.saturating_add(1);
-                self.retry(number, now);
             }
             return;
         }
@@ -52,6 +53,12 @@ impl Stream {
         let (name, identity) = (&link.index_name, &link.identity);
         let value = source_header(name, delivery.stream_sequence, &message.subject, identity);
         headers::append(&mut header, headers::STREAM_SOURCE, &value);
+        // No log entry holds a longer header, and one message must not stop its source for good.
+        // Only a counter cannot do without the field.
+        if header.len() > MAX_HEADER_LEN && !self.config.allow_msg_counter {
+            headers::remove(&mut header, headers::STREAM_SOURCE);
+        }
+
         let random = &mut self.random;
         let Some(link) = self.sourcing.link(number) else { return };
         let inbound = Inbound {
@@ -62,7 +69,7 @@ impl Stream {
             from: Origin::Source,
         };
 
-        match self.store_delivered(inbound, StorePosition::Next, now) {
+        match self.store_delivered(number, inbound, StorePosition::Next, now) {
             Published::Refused(error) => {
                 // A full stream is no error: its source waits until there is room.
                 if !error.is(ErrorKind::StreamStoreFailed) {
@@ -78,6 +85,7 @@ impl Stream {
                     link.delivered = delivered;
                     link.origin_sequence = origin_sequence;
                     link.taken = taken;
+                    link.taken_time = taken_time;
                     link.next_sequence = delivery.stream_sequence;
                 }
                 self.retry(number, now);

@@ -568,7 +568,8 @@ fn provided_consumer_is_reset_and_must_use_flow_control() {
         assert_eq!(requested.subject(), "$JS.API.CONSUMER.RESET.O.DUR");
         let is_source = bench.stream.mirror_info(START).is_none();
         let expected = "NATS/1.0\r\nNats-Required-Api-Level: 5\r\nNats-Stream-Identity: \r\n\r\n";
-        assert_eq!(requested.message.header, if is_source { expected } else { "" });
+        let of_mirror = "NATS/1.0\r\nNats-Stream-Identity: \r\n\r\n";
+        assert_eq!(requested.message.header, if is_source { expected } else { of_mirror });
         assert_eq!(requested.message.payload, "");
         let with = |policy: &str| {
             format!(
@@ -991,5 +992,146 @@ fn the_search_for_the_time_of_a_position_takes_turns() {
         assert_eq!(requests(&mut bench, Duration::from_secs(1)).len(), 1);
         assert_eq!(bench.stream.resume_restored(0, &point), is_removed);
         assert_eq!(taken(&bench), u64::from(!is_removed));
+    }
+}
+
+/// Answers a request with a durable consumer that starts after `start`.
+fn offer_durable(
+    bench: &mut Bench,
+    request: &Request,
+    start: u64,
+    fields: &[(&str, &str)],
+) -> Option<SubscriptionId> {
+    let mut config = request.config();
+    config["durable_name"] = "C".into();
+    let body =
+        serde_json::json!({ "name": "C", "config": config, "delivered": { "stream_seq": start } });
+    subscription_in(&receive(bench, request.responses, "", "", &header(fields), &body.to_string()))
+}
+
+/// A copy that has the messages 1 to 3, and asks for its durable consumer again.
+fn asking_again(config: StreamConfig) -> (Bench, Request) {
+    let mut bench = Bench::new(config);
+    let asked = request(&mut bench);
+    let on = offer_durable(&mut bench, &asked, 0, &[]).expect("a subscription");
+    for number in 1..=3 {
+        deliver(&mut bench, on, "foo", number, number, &[]);
+    }
+    let asked = requests(&mut bench, seconds(4)).remove(0);
+    (bench, asked)
+}
+
+/// The copy passed over the new messages of a restored work queue, and acknowledged them.
+#[test]
+fn a_durable_consumer_that_starts_again_is_asked_for_again() {
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        for sign in ["sequence", "count", "heartbeat"] {
+            let (mut bench, asked) = asking_again(config.clone());
+            let on = offer_durable(&mut bench, &asked, 3, &[]).expect("a subscription");
+            deliver(&mut bench, on, "foo", 4, 1, &[]);
+            assert!(!is_waiting(&bench));
+
+            let heartbeat = b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 0\r\n\r\n";
+            match sign {
+                "sequence" => deliver(&mut bench, on, "foo", 2, 2, &[]),
+                "count" => deliver(&mut bench, on, "foo", 4, 1, &[]),
+                _ => receive(&mut bench, on, "", "", heartbeat, ""),
+            };
+            assert!(is_waiting(&bench), "{sign}");
+        }
+    }
+}
+
+/// What an origin says that has started without its messages at `time`.
+fn emptied_at(time: Timestamp, sequence: u64, may_lag: bool) -> String {
+    serde_json::json!({ "sequence": sequence, "time": time, "emptied": time, "may_lag": may_lag })
+        .to_string()
+}
+
+#[test]
+fn a_copy_goes_back_only_if_its_origin_has_used_its_sequences_again() {
+    let [before, after] = [START.saturating_sub(seconds(9)), START.saturating_add(seconds(2))];
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        for (start, asks_for) in [
+            (emptied_at(before, 1, false), None),
+            (emptied_at(after, 4, false), None),
+            (emptied_at(after, 1, true), Some(4)),
+            (emptied_at(after, 1, false), Some(1)),
+        ] {
+            let (mut bench, asked) = asking_again(config.clone());
+            offer_durable(&mut bench, &asked, 3, &[(headers::STREAM_START, start.as_str())]);
+            let next = requests(&mut bench, seconds(3)).pop();
+            let next = next.map(|it| it.config()["opt_start_seq"].as_u64().unwrap_or(1));
+            assert_eq!(next, asks_for, "{start}");
+        }
+    }
+}
+
+#[test]
+fn a_mirror_stops_until_its_origin_begins_after_its_last_sequence() {
+    let (mut bench, mut asked) = asking_again(mirror(origin("O")));
+    let time = START.saturating_add(seconds(2));
+    for (first, wait, has_error) in [(1, 3, true), (3, 13, true), (4, 3, false)] {
+        let start = emptied_at(time, first, false);
+        let fields = [(headers::STREAM_START, start.as_str())];
+        assert_eq!(offer_durable(&mut bench, &asked, 0, &fields), None);
+        let info = bench.stream.mirror_info(bench.now).expect("a mirror");
+        assert_eq!(info.error.is_some(), has_error, "{first}");
+        asked = requests(&mut bench, seconds(wait)).remove(0);
+        assert_eq!(asked.config()["opt_start_seq"], first);
+    }
+    let start = emptied_at(time, 4, false);
+    let fields = [(headers::STREAM_START, start.as_str())];
+    assert!(offer_durable(&mut bench, &asked, 3, &fields).is_some());
+}
+
+/// A Go server does not say that it has lost its messages.
+#[test]
+fn a_later_message_under_a_known_sequence_is_stored_or_not_acknowledged() {
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        let is_mirror = config.mirror.is_some();
+        let (mut bench, asked) = asking_again(config);
+        let on = offer_durable(&mut bench, &asked, 0, &[]).expect("a subscription");
+        deliver(&mut bench, on, "foo", 1, 1, &[]);
+        assert!(!is_waiting(&bench) && bench.held().len() == 3, "a repetition");
+
+        let later = format!("$JS.ACK.O.C.1.2.2.{}.0", bench.now.nanos());
+        receive(&mut bench, on, "foo", &later, b"", "other");
+        assert_eq!(is_waiting(&bench), is_mirror);
+        assert_eq!(bench.held().len(), if is_mirror { 3 } else { 4 });
+    }
+}
+
+#[test]
+fn a_header_without_room_for_its_source_is_stored_as_it_is() {
+    let mut bench = Bench::new(sourcing(vec![origin("O")]));
+    let asked = request(&mut bench);
+    let on = connect(&mut bench, &asked, 0);
+    let long = "x".repeat(65_500);
+    deliver(&mut bench, on, "foo", 1, 1, &[("X", long.as_str())]);
+    deliver(&mut bench, on, "foo", 2, 2, &[]);
+    assert_eq!(bench.held(), [1, 2]);
+    assert!(bench.header_of(1).contains(&long));
+}
+
+#[test]
+fn a_refused_message_shows_in_the_info_until_the_copy_is_past_it() {
+    let shown = |bench: &Bench| {
+        let stream = &bench.stream;
+        let info = stream.mirror_info(bench.now).or_else(|| stream.sources_info(bench.now).pop());
+        info.and_then(|it| it.error).map(|it| it.to_string())
+    };
+    let long = "x".repeat(200);
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        let mut bench = Bench::new(StreamConfig { max_msg_size: 100, ..config });
+        let asked = request(&mut bench);
+        let on = connect(&mut bench, &asked, 0);
+        deliver(&mut bench, on, "foo", 1, 1, &[("X", long.as_str())]);
+
+        let asked = requests(&mut bench, seconds(4)).remove(0);
+        let on = connect(&mut bench, &asked, 1);
+        assert!(shown(&bench).is_some_and(|it| it.starts_with("cannot store message 1: ")));
+        deliver(&mut bench, on, "foo", 2, 1, &[]);
+        assert_eq!(shown(&bench), None);
     }
 }
