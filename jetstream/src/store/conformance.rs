@@ -935,6 +935,26 @@ pub(crate) fn sequence_from_time_steps_over_deletes(make: Maker<'_>) {
     assert_eq!(found.get(), 2);
 }
 
+pub(crate) fn a_sealed_store_ends_ttls_only_for_its_log(make: Maker<'_>) {
+    let mut bench = Bench::new(make, StreamConfig { allow_msg_ttl: true, ..config() });
+    for _ in 0..2 {
+        let header = "NATS/1.0\r\nNats-TTL: 1\r\n\r\n";
+        bench.put_full("foo", header, b"", MessageTtl::Seconds(1)).expect("stored");
+    }
+    // An update expires what is due.
+    for _ in 0..2 {
+        let sealed = StreamConfig { sealed: true, ..bench.store.config().clone() };
+        bench.store.update_config(sealed, bench.now).expect("valid");
+        bench.run(Duration::from_secs(5));
+        assert_eq!(bench.ends(), (1, 2, 2));
+    }
+
+    let committed = crate::store::age::Expired::by_ttl(1, bench.now);
+    bench.store.expire_through(committed).expect("removed");
+    bench.run(Duration::from_secs(5));
+    assert_eq!(bench.ends(), (2, 2, 1));
+}
+
 pub(crate) fn message_ttl_removes_only_while_allowed(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     let header = "NATS/1.0\r\nNats-TTL: 1\r\n\r\n";

@@ -51,6 +51,17 @@ fn streams_of_any_storage_and_size_are_created_read_and_deleted() {
 }
 
 #[test]
+fn a_seal_stops_times_to_live_on_every_leader() {
+    let mut cluster = TestCluster::with_stream(json!({ "allow_msg_ttl": true }));
+    cluster.send("s.a", "Nats-TTL: 10s", "0");
+    cluster.update("S", json!({ "sealed": true }));
+    cluster.seconds(12);
+    cluster.step_down("S");
+    cluster.restart_all(false);
+    assert_eq!(cluster.content("S"), ["0"]);
+}
+
+#[test]
 fn sealed_and_append_only_streams_keep_their_messages() {
     let mut cluster =
         TestCluster::with_stream(json!({ "max_age": 600 * SECOND, "storage": "memory" }));

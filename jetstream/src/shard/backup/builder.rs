@@ -369,7 +369,10 @@ impl StreamBuilder {
         };
         // Only the running stream can leave a delete marker for an expired message.
         let leaves_markers = plan.config.subject_delete_marker_ttl > 0;
-        if !leaves_markers && ttl.expiry(*timestamp).is_some_and(|expiry| expiry < now) {
+        if !leaves_markers
+            && !plan.config.sealed
+            && ttl.expiry(*timestamp).is_some_and(|expiry| expiry < now)
+        {
             // Its sequence becomes part of the next gap.
             return Ok(());
         }
@@ -620,6 +623,22 @@ mod tests {
             assert_eq!([&info["num_ack_pending"], &info["num_redelivered"]], [2, 2], "{storage}");
             assert_eq!(info["ack_floor"]["stream_seq"], 6, "{storage}");
         }
+    }
+
+    #[test]
+    fn a_sealed_stream_is_restored_with_the_messages_past_their_ttl() {
+        let config = r#"{"name":"S","subjects":["S"],"allow_msg_ttl":true,"sealed":true}"#;
+        let mut bench = Bench::new();
+        bench.create("S", r#","allow_msg_ttl":true"#);
+        bench.request_in("$G", "S", "NATS/1.0\r\nNats-TTL: 30s\r\n\r\n", "x");
+        assert_eq!(code(&bench.api("STREAM.UPDATE.S", config)), 0);
+        let (_, archive) = bench.snapshot("S", "");
+        bench.api("STREAM.DELETE.S", "");
+        bench.after(60);
+
+        assert_eq!(code(&bench.restore("S", &format!(r#"{{"config":{config}}}"#), &archive)), 0);
+        bench.after(1);
+        assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 1);
     }
 
     #[test]

@@ -177,7 +177,9 @@ impl Expiry {
     /// Sets when to look again. `oldest` is the time until the oldest message expires, when that
     /// is known.
     pub(super) fn arm(&mut self, config: &StreamConfig, now: Timestamp, oldest: Option<i64>) {
-        let next_ttl = self.ttls.as_ref().and_then(TimeWheel::next_expiry);
+        // A sealed store tracks times to live only for the expiries that its log has already.
+        let next_ttl =
+            self.ttls.as_ref().filter(|_| !config.sealed).and_then(TimeWheel::next_expiry);
         if config.max_age <= 0 && next_ttl.is_none() {
             self.deadline = None;
             return;
@@ -367,7 +369,8 @@ impl FileStore {
 
     /// Makes the first pass of a new leader due, if its followers may have times to live to end.
     pub(super) fn arm_alignment(&mut self) {
-        if self.config.allow_msg_ttl && !self.has_markers() && self.totals.last.seq > 0 {
+        let has_ttls = self.config.allow_msg_ttl && !self.config.sealed;
+        if has_ttls && !self.has_markers() && self.totals.last.seq > 0 {
             let due = self.expiry.age.alignment_due().map(Timestamp::nanos);
             self.expiry.deadline = due.or(self.expiry.deadline);
         }
@@ -411,7 +414,7 @@ impl FileStore {
 
         let cutoff = rule_cutoff(self.has_markers(), self.expiry.proposes, now);
         let last = self.totals.last.seq;
-        let due = match &self.expiry.ttls {
+        let due = match self.expiry.ttls.as_ref().filter(|_| !self.config.sealed) {
             Some(wheel) => self.expiry.age.decide_ttls(wheel, last, cutoff, now, &mut self.effects),
             None => Vec::new(),
         };

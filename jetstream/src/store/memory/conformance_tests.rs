@@ -204,6 +204,11 @@ fn sequence_from_time_steps_over_deletes() {
 }
 
 #[test]
+fn a_sealed_store_ends_ttls_only_for_its_log() {
+    conformance::a_sealed_store_ends_ttls_only_for_its_log(&make);
+}
+
+#[test]
 fn message_ttl_removes_only_while_allowed() {
     conformance::message_ttl_removes_only_while_allowed(&make);
 }

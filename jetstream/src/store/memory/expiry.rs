@@ -85,7 +85,9 @@ impl MemoryStore {
     /// Sets the deadline: no later than it was, and no sooner than [`MIN_INTERVAL`]. `oldest_left`
     /// is the time until the oldest message expires, if known.
     fn arm_expiry(&mut self, oldest_left: Option<Duration>, now: Timestamp) {
-        let next_ttl = self.wheel.as_ref().and_then(TimeWheel::next_expiry);
+        // A sealed store tracks times to live only for the expiries that its log has already.
+        let next_ttl =
+            self.wheel.as_ref().filter(|_| !self.config.sealed).and_then(TimeWheel::next_expiry);
         let max_age = self.max_age();
         if max_age.is_none() && next_ttl.is_none() {
             self.age_deadline = None;
@@ -233,7 +235,8 @@ impl MemoryStore {
 
     /// Makes the first pass of a new leader due, if its followers may have times to live to end.
     pub(super) fn arm_alignment(&mut self) {
-        if self.config.allow_msg_ttl && !self.has_markers() && self.last > 0 {
+        let has_ttls = self.config.allow_msg_ttl && !self.config.sealed;
+        if has_ttls && !self.has_markers() && self.last > 0 {
             self.age_deadline = self.age.alignment_due().or(self.age_deadline);
         }
     }
@@ -249,7 +252,7 @@ impl MemoryStore {
 
     /// Expires messages by their own TTL, in sequence order.
     fn expire_by_ttl(&mut self, now: Timestamp, budget: &mut usize) {
-        let Some(wheel) = &self.wheel else { return };
+        let Some(wheel) = self.wheel.as_ref().filter(|_| !self.config.sealed) else { return };
         let cutoff = rule_cutoff(self.has_markers(), self.proposes_expiry, now);
         let expired = self.age.decide_ttls(wheel, self.last, cutoff, now, &mut self.effects);
         for (sequence, expiry) in expired {

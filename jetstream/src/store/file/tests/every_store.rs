@@ -242,6 +242,11 @@ fn sequence_from_time_steps_over_deletes() {
 }
 
 #[test]
+fn a_sealed_store_ends_ttls_only_for_its_log() {
+    on_every_form(conformance::a_sealed_store_ends_ttls_only_for_its_log);
+}
+
+#[test]
 fn message_ttl_removes_only_while_allowed() {
     on_every_form(conformance::message_ttl_removes_only_while_allowed);
 }
