@@ -192,6 +192,9 @@ impl Stream {
             let is_other = |subject: &[u8]| is_no_schedule(&mut **store, subject);
             let scheduling =
                 rules::check_schedule(&fields, &header, &proposal.subject, config, now, is_other)?;
+            if scheduling != Scheduling::None {
+                self.check_schedule_is_kept(&proposal.subject)?;
+            }
             if scheduling == (Scheduling::Schedule { add_rollup: true }) {
                 proposal.header = rules::with_rollup(&header).into();
             }

@@ -7,6 +7,7 @@
 //! sync of the next message. The stream's timer ends the flow if none comes.
 
 use super::{QueueReaders, Stream};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::RetentionPolicy;
 use crate::guarantees::ReadConsistency;
 use crate::store::error::{StoreError, StoreResult};
@@ -77,6 +78,15 @@ impl Stream {
     /// Whether this is an interest stream, and none of its consumers takes the subject.
     pub(super) fn lacks_interest(&self, subject: &[u8]) -> bool {
         self.config.retention == RetentionPolicy::Interest && !self.interest.has_interest(subject)
+    }
+
+    /// Refuses a schedule that an interest stream would drop, and that would therefore never fire.
+    pub(super) fn check_schedule_is_kept(&self, subject: &[u8]) -> Result<(), ApiError> {
+        if self.lacks_interest(subject) {
+            let text = "an interest stream keeps a schedule only if a consumer takes its subject";
+            return Err(ErrorKind::StreamGeneral.with(text));
+        }
+        Ok(())
     }
 
     /// Tells the stream the filters of all its consumers, where an empty one means everything.

@@ -105,6 +105,7 @@ impl Stream {
             match rules::check_schedule(&fields, &header, subject, config, now, is_other)? {
                 Scheduling::None => {}
                 Scheduling::Schedule { add_rollup } => {
+                    self.check_schedule_is_kept(&proposal.subject)?;
                     is_schedule = true;
                     if add_rollup {
                         proposal.header = rules::with_rollup(&proposal.header).into();

@@ -55,6 +55,23 @@ fn schedule_headers_are_checked_in_order() {
     }
 }
 
+/// Such a schedule was acknowledged and dropped.
+#[test]
+fn an_interest_stream_refuses_a_schedule_that_it_would_not_keep() {
+    let retention = crate::config::RetentionPolicy::Interest;
+    let mut bench = Bench::new(StreamConfig { retention, allow_atomic: true, ..scheduled() });
+    let schedule = [(SCHEDULE, "@every 1h"), (TARGET, "t.a")];
+    let batch = [("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "1")];
+
+    bench.interested_in(&["t.a"]);
+    assert_eq!(bench.code("s.a", &schedule), 10051);
+    let reply = bench.ack("s.a", &[&schedule[..], &batch[..]].concat(), "");
+    assert!(reply.contains("10051"), "{reply}");
+
+    bench.interested_in(&["s.a", "t.a"]);
+    assert_eq!(bench.put_with("s.a", &schedule, ""), 1);
+}
+
 #[test]
 fn schedule_replaces_the_one_before_it_on_its_subject() {
     let mut bench = Bench::new(scheduled());

@@ -493,6 +493,16 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "An interest stream refuses a schedule whose own subject no consumer takes",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.path.starts_with("reply")
+                && cx.stream_config("A")["retention"] == "interest"
+                && cx.left["reply"].to_string().contains("keeps a schedule only")
+        },
+    },
+    Deliberate {
         sentence: "`first_seq` applies only to a new stream",
         effect: Effect::Diverges,
         modes: WITH_GO,
