@@ -16,6 +16,7 @@ pub(crate) mod origins;
 pub(crate) mod publish;
 pub(crate) mod queries;
 pub(crate) mod sharding;
+mod source_consumers;
 pub(crate) mod store_leases;
 mod tar_backups;
 pub(crate) mod test_server;

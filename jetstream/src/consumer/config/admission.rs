@@ -156,6 +156,11 @@ pub(crate) fn check_partition<'a>(
     config: &ConsumerConfig,
     others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)> + Clone,
 ) -> Result<(), ApiError> {
+    // A mirror or source shares the jobs of the workers, also when it asks for its consumer again.
+    if config.sourcing {
+        return Ok(());
+    }
+
     let name = config.given_name();
     let others: Vec<&ConsumerConfig> = others
         .filter(|(other, config)| *other != name && !config.is_internal())

@@ -92,7 +92,7 @@ fn apply_limits(
     limits: &ConsumerLimits,
     pedantic: bool,
 ) -> Result<(), ApiError> {
-    let of_stream = stream.consumer_limits;
+    let of_stream = config.limits_in(stream);
     if config.max_ack_pending == 0 {
         if pedantic && of_stream.max_ack_pending > 0 {
             let text = "max_ack_pending must be set if it's configured in stream limits";

@@ -14,10 +14,15 @@ pub mod validate;
 #[cfg(test)]
 mod tests;
 
-use crate::config::{AckPolicy, ConsumerConfig, PriorityPolicy, RetentionPolicy, StreamConfig};
+use crate::config::{
+    AckPolicy, ConsumerConfig, PriorityPolicy, RetentionPolicy, StreamConfig, StreamConsumerLimits,
+};
 
 /// Heartbeats of consumers that are acknowledged by flow control, in nanoseconds.
 pub const FLOW_CONTROL_HEARTBEAT: i64 = 1_000_000_000;
+
+/// How the names begin that servers choose for the consumers of mirrors and sources.
+const SOURCE_PREFIX: &str = "JS_";
 
 /// What server and account allow their consumers. Zero or less is no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -87,6 +92,34 @@ impl ConsumerConfig {
     /// Whether it feeds a mirror or source. Such consumers do not count toward limits.
     pub fn is_internal(&self) -> bool {
         self.direct || self.sourcing
+    }
+
+    /// Whether it is what a limits stream makes of the request of a mirror or source.
+    pub(crate) fn is_source_direct(&self) -> bool {
+        self.sourcing && self.direct && self.name.starts_with(SOURCE_PREFIX)
+    }
+
+    /// Whether it is what an interest stream or a work queue makes of the request of a mirror or
+    /// source.
+    pub(crate) fn is_source_durable(&self) -> bool {
+        self.sourcing
+            && self.ack_policy == AckPolicy::FlowControl
+            && self.durable_name.starts_with(SOURCE_PREFIX)
+    }
+
+    /// Returns those of a stream's `consumer_limits` that apply to this consumer. A mirror or source
+    /// cannot adapt its request to them, and its durable holds what it has not copied yet.
+    pub(crate) fn limits_in(&self, stream: &StreamConfig) -> StreamConsumerLimits {
+        let limits = stream.consumer_limits;
+        if self.is_source_direct() {
+            StreamConsumerLimits::default()
+        } else if self.is_source_durable() {
+            // Acknowledgements by flow control need a bound.
+            let max_ack_pending = limits.max_ack_pending.max(0);
+            StreamConsumerLimits { inactive_threshold: 0, max_ack_pending }
+        } else {
+            limits
+        }
     }
 
     /// The API level it needs, as it was requested.

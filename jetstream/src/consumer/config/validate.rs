@@ -215,7 +215,7 @@ fn check_limits(
     stream: &StreamConfig,
     limits: &ConsumerLimits,
 ) -> Result<(), ApiError> {
-    let of_stream = stream.consumer_limits;
+    let of_stream = config.limits_in(stream);
     for limit in
         [limits.server_max_ack_pending, limits.account_max_ack_pending, of_stream.max_ack_pending]
     {

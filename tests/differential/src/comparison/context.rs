@@ -142,6 +142,14 @@ impl Context<'_> {
         false
     }
 
+    /// Returns whether any user has asked for a mirror or a source so far.
+    pub(super) fn has_copy(&self) -> bool {
+        self.steps().any(|step| {
+            matches!(&step.action, Action::Stream { on, .. } if on == "M")
+                && (step.sends("mirror") || step.sends("sources"))
+        })
+    }
+
     /// Returns a number of a stream's state: before the step, on the left and on the right.
     pub(super) fn stream_numbers(&self, stream: &str, field: &str) -> [Option<u64>; 3] {
         let sides = [self.history.last(), Some(self.left), Some(self.right)];

@@ -503,6 +503,20 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "only `max_ack_pending` applies to the consumer of a mirror or source",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let limits = ["A", "B"].map(|it| &cx.stream_config(it)["consumer_limits"]);
+            let is_refused =
+                cx.has_copy() && at.is_about_copy() && at.has("/error") && at.left.is_none();
+            let is_inherited = at.has("config/inactive_threshold")
+                && at.left.is_none()
+                && cx.holder_of(at, "/inactive_threshold")["sourcing"] == true;
+            is_inherited || (is_refused && limits.iter().any(|it| it["max_ack_pending"].is_i64()))
+        },
+    },
+    Deliberate {
         sentence: "`first_seq` applies only to a new stream",
         effect: Effect::Diverges,
         modes: WITH_GO,

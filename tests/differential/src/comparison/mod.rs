@@ -132,6 +132,11 @@ impl Mismatch {
         self.path.split('/').any(|part| part.rsplit_once('.').is_some_and(|(_, it)| it == consumer))
     }
 
+    /// Returns whether this is the state of a mirror or source, or about its consumer.
+    fn is_about_copy(&self) -> bool {
+        self.asset() == "M" || self.has("JS_SRC") || self.has("JS_MIRROR")
+    }
+
     /// Returns whether this is a consumer's ack floor or last stream sequence.
     fn is_position(&self) -> bool {
         (self.has("/ack_floor/") || self.has("/delivered/stream")) && self.has("_seq")

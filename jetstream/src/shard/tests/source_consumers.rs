@@ -1,0 +1,86 @@
+//! The consumer that `T` has on its origin `O`, through the settings and updates of both.
+
+use super::test_server::TestServer;
+use serde_json::{Value, json};
+
+const SECOND: i64 = 1_000_000_000;
+
+fn with_origin(retention: &str) -> TestServer {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "O", "subjects": ["o.*"], "retention": retention}));
+    server
+}
+
+fn sources(filters: &[&str]) -> Value {
+    filters.iter().map(|filter| json!({"name": "O", "filter_subject": filter})).collect()
+}
+
+/// `T` as a mirror, and with a source.
+fn copies() -> [Value; 2] {
+    [
+        json!({"name": "T", "mirror": {"name": "O"}}),
+        json!({"name": "T", "sources": [{"name": "O"}]}),
+    ]
+}
+
+/// Asks for a consumer as a source does that never subscribes.
+fn ask_and_leave(server: &mut TestServer) {
+    let config = json!({
+        "name": "JS_SRC_away", "deliver_subject": "nobody", "direct": true, "sourcing": true,
+        "flow_control": true, "idle_heartbeat": SECOND, "inactive_threshold": 10 * SECOND
+    });
+    server.consumer("O", config);
+}
+
+#[test]
+fn an_origin_is_copied_whatever_its_consumer_limits() {
+    for retention in ["limits", "interest", "workqueue"] {
+        for pending in [-1, 5] {
+            for copy in copies() {
+                let mut server = with_origin(retention);
+                let limit = |server: &mut TestServer, seconds: i64| {
+                    let limits =
+                        json!({"max_ack_pending": pending, "inactive_threshold": seconds * SECOND});
+                    server.change("O", &json!({"consumer_limits": limits}));
+                };
+                limit(&mut server, 5);
+                server.stream(copy);
+                server.seconds(1);
+                limit(&mut server, 2);
+                server.publish_many("o.a", 7);
+                server.seconds(5);
+                assert_eq!(server.messages("T"), 7, "{retention} {pending}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_durable_of_a_source_outlasts_the_inactive_threshold_of_its_origin() {
+    let mut server = with_origin("interest");
+    server.change("O", &json!({"consumer_limits": {"inactive_threshold": 10 * SECOND}}));
+    ask_and_leave(&mut server);
+    // As a Go server leaves one.
+    let inherited = json!({
+        "durable_name": "JS_SRC_old", "deliver_subject": "nobody", "sourcing": true,
+        "ack_policy": "flow_control", "inactive_threshold": 10 * SECOND
+    });
+    server.consumer("O", inherited);
+    server.publish("o.a", "");
+    server.seconds(600);
+    assert_eq!(server.state("O")["consumer_count"], 2);
+    assert_eq!(server.messages("O"), 1);
+}
+
+/// Only its first request was exempt from the rule that consumers of a work queue share no subject.
+#[test]
+fn a_filtered_source_resumes_beside_a_worker() {
+    let mut server = with_origin("workqueue");
+    server.consumer("O", json!({"durable_name": "worker", "ack_policy": "explicit"}));
+    server.stream(json!({"name": "T", "sources": sources(&["o.a"])}));
+    server.seconds(1);
+    server.restart();
+    server.publish("o.a", "");
+    server.seconds(5);
+    assert_eq!(server.messages("T"), 1);
+}
