@@ -182,7 +182,9 @@ impl Consumer {
         }
         match &self.mode {
             Mode::Push(push) => {
-                push.active && !push.flow.as_ref().is_some_and(|flow| flow.is_stalled())
+                push.active
+                    && !push.flow.as_ref().is_some_and(|flow| flow.is_stalled())
+                    && !self.awaits_durable()
             }
             Mode::Pull(pull) => !pull.waiting.is_empty(),
         }

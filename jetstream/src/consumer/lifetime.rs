@@ -27,9 +27,8 @@ impl Consumer {
         let millis = MIN_JITTER_MILLIS + self.random.below(JITTER_MILLIS);
         let jitter = Duration::from_millis(millis);
         let given = u64::try_from(self.config().inactive_threshold).unwrap_or(0);
-        let threshold = if self.config().is_source_durable() {
-            // A Go server or version 0.1 may have given it the threshold of its stream.
-            Duration::ZERO
+        let threshold = if let Some(threshold) = self.threshold_of_source() {
+            threshold
         } else if given > 0 {
             let given = Duration::from_nanos(given);
             if self.config().is_push() { given } else { given.saturating_add(jitter) }

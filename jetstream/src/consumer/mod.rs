@@ -57,6 +57,7 @@ mod replicated;
 pub(crate) mod reset;
 mod retention;
 mod slow_read;
+mod sourcing;
 mod start;
 mod stream_changes;
 mod subject_order;

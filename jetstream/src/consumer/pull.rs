@@ -298,7 +298,11 @@ impl Consumer {
 
     /// The header of a heartbeat: where the consumer is.
     pub(super) fn heartbeat_header(&self) -> String {
-        let delivered = self.progress.delivered();
+        let mut delivered = self.progress.delivered();
+        if self.awaits_durable() {
+            // A mirror or source of any server asks again when it seems to have missed a delivery.
+            delivered.consumer = self.progress.next_consumer;
+        }
         format!(
             "NATS/1.0 100 Idle Heartbeat\r\n{}: {}\r\n{}: {}\r\n\r\n",
             headers::LAST_CONSUMER,

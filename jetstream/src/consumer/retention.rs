@@ -26,6 +26,9 @@ impl Consumer {
     /// The lowest sequence that the stream may have kept for this consumer. The ack floor passes
     /// messages that reach `max_deliver`, and those that `last_per_subject` leaves out.
     pub(crate) fn first_retained(&self) -> StreamSequence {
+        if self.awaits_durable() {
+            return StreamSequence::ZERO;
+        }
         let Ok(state) = self.store.state() else { return StreamSequence::ZERO };
         let exhausted = state.redelivered.keys().next().copied();
         let skipped = self.skip_list.as_ref().map(|list| list.first);
@@ -36,6 +39,10 @@ impl Consumer {
     pub fn needs(&self, sequence: StreamSequence, subject: &[u8]) -> bool {
         if !self.filter.matches(subject) {
             return false;
+        }
+        if self.awaits_durable() {
+            // No acknowledgement has told which of its deliveries were stored.
+            return true;
         }
         if let Some(is_needed) = self.committed_needs(sequence) {
             return is_needed;

@@ -252,6 +252,11 @@ impl ConsumerSet {
         &self.direct
     }
 
+    /// The consumers with `sourcing`.
+    pub(crate) fn sourcing(&self) -> &BTreeSet<ConsumerId> {
+        &self.sourcing
+    }
+
     /// Whether a client's consumer has `mem_storage`.
     pub(crate) fn has_volatile(&self) -> bool {
         !self.volatile.is_empty()

@@ -132,6 +132,25 @@ fn the_consumers_on_a_work_queue_follow_the_sources_but_a_provided_one_stays() {
 }
 
 #[test]
+fn a_copy_goes_on_through_changes_of_its_origins_retention() {
+    for config in both(json!({})) {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_stream(config);
+        cluster.seconds(3);
+        for (round, retention) in ["interest", "limits", "interest"].into_iter().enumerate() {
+            cluster.edit("S", json!({ "retention": retention }));
+            cluster.fill(round * 4..round * 4 + 2);
+            assert_eq!(consumer_names(&mut cluster).len(), 1, "{round}");
+            cluster.step_down("T");
+            cluster.fill(round * 4 + 2..round * 4 + 4);
+            cluster.seconds(8);
+            assert_eq!(cluster.content("T"), numbers(0..round * 4 + 4));
+            assert_eq!(cluster.content("S").is_empty(), retention == "interest", "{round}");
+        }
+    }
+}
+
+#[test]
 fn the_consumer_of_a_mirror_counts_for_no_limit_and_takes_no_subjects_of_a_work_queue() {
     let filtered = json!({ "subject_transforms": [{ "src": "s.a" }, { "src": "s.b" }] });
     for (origin, filters) in [(json!({}), &[""][..]), (filtered, &["s.a", "s.b"])] {

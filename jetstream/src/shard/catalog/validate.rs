@@ -46,8 +46,8 @@ pub enum PlannedConsumer {
 }
 
 /// Applies the defaults to a requested configuration, and validates it in isolation. `current` is
-/// the configuration of the existing consumer of that name; `name` is used if the consumer has
-/// none.
+/// the configuration of the existing consumer of that name, which is known only after
+/// [`request::prepare_sourcing`].
 ///
 /// # Errors
 /// The first rule that it breaks.
@@ -56,10 +56,8 @@ pub(crate) fn complete_consumer(
     current: Option<&ConsumerConfig>,
     stream: &StreamConfig,
     limits: &ConsumerLimits,
-    name: &str,
     pedantic: bool,
 ) -> Result<(), ApiError> {
-    request::prepare_sourcing(config, stream, name);
     if let Some(current) = current {
         request::keep_unchangeable(config, current);
     }
@@ -149,12 +147,13 @@ impl ShardContext<'_> {
         let mut limits = self.accounts.consumer_limits(account, replicas);
 
         let new_name = admission::generated_name(self.random.next());
+        request::prepare_sourcing(&mut config, stream, &new_name);
         let others: Vec<_> = view.consumers(account, &stream_name).collect();
         let others = others.iter().copied();
         let given = config.given_name().to_owned();
         let current = others.clone().find(|(name, _)| !given.is_empty() && *name == given);
         let current = current.map(|(_, config)| config);
-        complete_consumer(&mut config, current, stream, &limits, &new_name, pedantic)?;
+        complete_consumer(&mut config, current, stream, &limits, pedantic)?;
         admission::check_weight(&config, &limits, others.clone())?;
 
         let tier_limit = usize::try_from(limits.account_max_consumers).ok();

@@ -4,11 +4,11 @@
 //! changes no other.
 
 use super::effects::Listeners;
-use super::kept;
+use super::{kept, source_consumers};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
 use crate::config::{ConsumerConfig, RetentionPolicy};
-use crate::consumer::config::admission;
+use crate::consumer::config::{admission, request};
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::{Consumer, Counted, Turn};
@@ -55,12 +55,13 @@ impl StreamEntry {
         let name = admission::generated_name(cx.random.next());
         let stream = self.stream.config();
         let mut config = requested.config.clone();
+        request::prepare_sourcing(&mut config, stream, &name);
         let limits = cx.accounts.consumer_limits(&self.account, stream.num_replicas);
         let known = self.consumers.id_of(config.given_name());
         let known = known.filter(|_| !config.given_name().is_empty());
         let current = known.and_then(|id| self.consumers.get(id));
         let current = current.map(|current| current.consumer.config());
-        complete_consumer(&mut config, current, stream, &limits, &name, requested.pedantic)?;
+        complete_consumer(&mut config, current, stream, &limits, requested.pedantic)?;
         admission::check_weight(&config, &limits, self.consumers.configs())?;
 
         if let Some(id) = known {
@@ -129,6 +130,7 @@ impl StreamEntry {
         {
             self.watch_delivery(id, cx);
         }
+        source_consumers::remove_replaced(self, id, cx);
         Ok(())
     }
 
@@ -355,6 +357,7 @@ impl StreamEntry {
         // A stream that is starting checks this when it begins.
         if !self.is_starting() {
             kept::consumer_added(self, &name, cx);
+            source_consumers::remove_replaced(self, id, cx);
         }
         id
     }

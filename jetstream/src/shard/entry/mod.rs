@@ -11,6 +11,7 @@ mod notifications;
 mod readers;
 pub(crate) mod retention;
 pub(crate) mod slow_read;
+mod source_consumers;
 mod state_writes;
 pub(crate) mod store_jobs;
 pub(super) mod stream_replica;
@@ -412,6 +413,7 @@ impl StreamEntry {
                 entry.change_stream(cx, |entry, _| {
                     entry.notifications.begin_retention(&mut entry.stream, &entry.consumers)
                 });
+                source_consumers::follow_retention(entry, cx);
             }
             if becomes_interest {
                 entry.release_from(StreamSequence::ZERO, cx);

@@ -84,3 +84,58 @@ fn a_filtered_source_resumes_beside_a_worker() {
     server.seconds(5);
     assert_eq!(server.messages("T"), 1);
 }
+
+/// After a change to `interest` the copy had no durable. After the change back, its next request
+/// was taken for an update of the durable, and refused.
+#[test]
+fn the_consumer_of_a_copy_follows_the_retention_of_its_origin() {
+    for copy in copies() {
+        let mut server = with_origin("limits");
+        server.stream(copy);
+        server.seconds(3);
+        let mut published = 0;
+        for retention in ["interest", "limits", "interest", "limits"] {
+            server.change("O", &json!({"retention": retention}));
+            for restarts in [false, true] {
+                if restarts {
+                    server.restart();
+                }
+                published = server.publish("o.a", "");
+                server.seconds(6);
+                assert_eq!(server.messages("T"), published, "{retention} {restarts}");
+                assert_eq!(server.state("O")["consumer_count"], 1, "{retention} {restarts}");
+                assert_eq!(server.messages("O") == 0, retention == "interest");
+            }
+        }
+
+        server.seconds(300);
+        assert_eq!(server.state("O")["consumer_count"], 0);
+        assert_eq!(server.messages("T"), published);
+    }
+}
+
+#[test]
+fn a_change_to_interest_keeps_what_a_full_copy_has_refused() {
+    let mut server = with_origin("limits");
+    server.stream(json!({"name": "T", "sources": sources(&[""]), "max_msgs": 1, "discard": "new"}));
+    server.seconds(3);
+    server.publish_many("o.a", 3);
+    server.change("O", &json!({"retention": "interest"}));
+    server.publish("o.a", "");
+    server.seconds(5);
+    server.change("T", &json!({"max_msgs": -1}));
+    server.seconds(6);
+    assert_eq!((server.messages("T"), server.messages("O")), (4, 0));
+}
+
+#[test]
+fn a_change_to_interest_waits_five_minutes_for_a_source_that_has_just_left() {
+    let mut server = with_origin("limits");
+    ask_and_leave(&mut server);
+    server.publish("o.a", "");
+    server.change("O", &json!({"retention": "interest"}));
+    server.seconds(290);
+    assert_eq!(server.messages("O"), 1);
+    server.seconds(20);
+    assert_eq!(server.messages("O"), 0);
+}

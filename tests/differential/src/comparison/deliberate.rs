@@ -517,6 +517,17 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "After a change of retention, a mirror or source gets the other kind of consumer",
+        effect: Effect::Diverges,
+        modes: ALL,
+        applies: |cx, at| {
+            // It asks on a timer, so two of our servers differ for a moment too.
+            cx.has_copy()
+                && cx.has_updated("A", "retention")
+                && (at.is_about_copy() || at.path.starts_with("state/A/state/"))
+        },
+    },
+    Deliberate {
         sentence: "`first_seq` applies only to a new stream",
         effect: Effect::Diverges,
         modes: WITH_GO,

@@ -90,6 +90,22 @@ fn the_neighbours_stream_is_not_taken_for_the_owners() {
 }
 
 #[test]
+fn a_change_of_retention_explains_another_consumer_only_with_a_copy() {
+    let copy = json!({"stream": {"call": "STREAM.CREATE", "on": "M", "config": {"mirror": {}}}});
+    let state = json!({"state": {"consumer_count": 2}});
+    for (step, retention, is_allowed) in
+        [(copy.clone(), "interest", true), (copy, "limits", false), (ack(), "interest", false)]
+    {
+        let history = History::new(json!({"retention": "limits"}), json!({})).then(step).create(
+            "A",
+            json!({"retention": retention}),
+            state.clone(),
+        );
+        assert_eq!(history.allows(Mode::Go, "state/A/state/consumer_count", 1), is_allowed);
+    }
+}
+
+#[test]
 fn a_single_go_server_removes_skipped_jobs_only_at_a_restore() {
     let queue = History::new(json!({"retention": "workqueue"}), json!({}));
     let reset = || queue.clone().then(api("CONSUMER.RESET"));
