@@ -151,6 +151,25 @@ fn a_copy_goes_on_through_changes_of_its_origins_retention() {
 }
 
 #[test]
+fn a_source_misses_nothing_while_its_consumer_is_renamed() {
+    for retention in ["interest", "workqueue"] {
+        let own = json!({ "name": "S" });
+        let far = json!({ "name": "S", "external": { "api": "far.API" } });
+        let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
+        cluster.add_stream(json!({ "name": "T", "sources": [own] }));
+        cluster.seconds(3);
+        for (round, sources) in [json!([own, far]), json!([own])].into_iter().enumerate() {
+            cluster.update("T", json!({ "sources": sources }));
+            cluster.fill(round * 3..round * 3 + 3);
+            cluster.seconds(5);
+            assert_eq!(consumer_names(&mut cluster).len(), 1, "{retention} {round}");
+            assert_eq!(cluster.content("T"), numbers(0..round * 3 + 3));
+            assert_eq!(cluster.content("S"), numbers(0..0));
+        }
+    }
+}
+
+#[test]
 fn the_consumer_of_a_mirror_counts_for_no_limit_and_takes_no_subjects_of_a_work_queue() {
     let filtered = json!({ "subject_transforms": [{ "src": "s.a" }, { "src": "s.b" }] });
     for (origin, filters) in [(json!({}), &[""][..]), (filtered, &["s.a", "s.b"])] {

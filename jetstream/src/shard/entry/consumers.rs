@@ -407,6 +407,7 @@ impl StreamEntry {
     ) -> StoreResult<()> {
         let Some(entry) = self.consumers.get_mut(id) else { return Ok(()) };
         let needed_from = entry.consumer.first_retained();
+        let is_of_source = entry.consumer.config().is_source_durable();
         let deleted = entry.consumer.delete(cx.now);
         if let Err(error) = &deleted {
             let name = entry.consumer.name();
@@ -431,6 +432,8 @@ impl StreamEntry {
             } else {
                 self.release_from(needed_from, cx);
             }
+        } else if retention == RetentionPolicy::WorkQueue && is_of_source {
+            source_consumers::release_jobs(self, needed_from, cx);
         }
         kept::check(self, cx);
         deleted

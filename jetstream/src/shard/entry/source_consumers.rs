@@ -2,7 +2,10 @@
 //!
 //! Invariant: a consumer makes way only for one that holds the same backlog.
 
+use super::retention::Release;
+use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::{ConsumerId, ShardContext, StreamEntry};
+use crate::types::StreamSequence;
 
 /// Tells the consumers of mirrors and sources of their stream's new retention policy.
 pub(super) fn follow_retention(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
@@ -26,5 +29,26 @@ pub(super) fn remove_replaced(entry: &mut StreamEntry, id: ConsumerId, cx: &mut 
     for id in replaced {
         // A failure is logged, and no request waits for this.
         let _ = entry.remove_consumer(id, cx);
+    }
+}
+
+/// Removes the jobs from `first` on that another consumer has acknowledged, and that have stayed
+/// only for the deleted durable of a mirror or source.
+pub(super) fn release_jobs(
+    entry: &mut StreamEntry,
+    first: StreamSequence,
+    cx: &mut ShardContext<'_>,
+) {
+    let first = first.max(entry.sync.kept.through.next());
+    let last = entry.consumers.furthest_position().min(entry.stream.last_sequence());
+    // A stream that is starting has consumers that are not open yet.
+    if first > last || entry.queue.phase() != Phase::Running {
+        return;
+    }
+
+    if entry.stream.is_replicated() {
+        entry.stream.request_review(first, last);
+    } else {
+        entry.queue.push_release(Release::consumed(first, last), cx.backlog, cx.ready);
     }
 }

@@ -139,3 +139,50 @@ fn a_change_to_interest_waits_five_minutes_for_a_source_that_has_just_left() {
     server.seconds(20);
     assert_eq!(server.messages("O"), 0);
 }
+
+/// An origin's name that occurs twice renames the consumer, which was deleted with its backlog.
+#[test]
+fn a_source_keeps_its_backlog_when_others_come_and_go() {
+    let own = json!({"name": "O", "filter_subject": "o.a"});
+    let far = json!({"name": "O", "external": {"api": "$JS.far.API"}});
+    let updates = [
+        (json!([own]), sources(&["o.a", "o.b"]), 2),
+        (sources(&["o.a", "o.b"]), json!([own]), 1),
+        (json!([own]), json!([own, far]), 1),
+        (json!([own, far]), json!([own]), 1),
+    ];
+    for (before, after, consumers) in updates {
+        for (retention, restarts) in [("interest", false), ("interest", true), ("workqueue", false)]
+        {
+            let mut server = with_origin(retention);
+            server.stream(json!({"name": "T", "sources": before, "max_msgs": 1, "discard": "new"}));
+            server.seconds(3);
+            server.publish_many("o.a", 3);
+            server.change("T", &json!({"sources": after}));
+            if restarts {
+                server.restart();
+            }
+            server.publish("o.a", "");
+            server.seconds(3);
+            server.change("T", &json!({"max_msgs": -1}));
+            server.seconds(8);
+
+            let case = format!("{retention} {restarts}: {before} to {after}");
+            assert_eq!((server.messages("T"), server.messages("O")), (4, 0), "{case}");
+            assert_eq!(server.state("O")["consumer_count"], consumers, "{case}");
+        }
+    }
+}
+
+#[test]
+fn copied_jobs_go_with_the_last_durable_that_has_held_them() {
+    let mut server = with_origin("workqueue");
+    ask_and_leave(&mut server);
+    server.publish("o.b", "not copied");
+    server.publish_many("o.a", 2);
+    server.stream(json!({"name": "T", "sources": sources(&["o.a"])}));
+    server.seconds(5);
+    assert_eq!(server.messages("O"), 3);
+    server.delete_consumer("O", "JS_SRC_away");
+    assert_eq!(server.messages("O"), 1);
+}

@@ -38,7 +38,7 @@ const FLOW_STALLED_AFTER: Duration = Duration::from_secs(3);
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 /// How much longer the wait for the next attempt gets with each failure.
 const BACKOFF: Duration = Duration::from_secs(10);
-const MAX_BACKOFF: Duration = Duration::from_secs(120);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(120);
 /// Each attempt is delayed by this much, plus a random part of it, to spread the requests of many
 /// streams.
 pub(super) const JITTER: Duration = Duration::from_millis(100);
@@ -159,6 +159,10 @@ pub(super) struct Link {
     pub(super) refusal: Option<ApiError>,
     /// Whether `MirrorCaughtUp` has been emitted.
     pub(super) has_caught_up: bool,
+    /// Whether the origin has confirmed a consumer since the link began or was renamed.
+    pub(super) has_consumer: bool,
+    /// The ack floor of its last consumer, if that was a durable.
+    pub(super) ack_floor: Option<u64>,
 }
 
 impl Link {
@@ -203,6 +207,8 @@ impl Link {
             error: None,
             refusal: None,
             has_caught_up: false,
+            has_consumer: false,
+            ack_floor: None,
         }
     }
 

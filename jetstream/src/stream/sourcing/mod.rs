@@ -15,6 +15,7 @@ mod request;
 mod restore_point;
 mod setup;
 mod source;
+mod succession;
 #[cfg(test)]
 mod tests;
 
@@ -35,6 +36,7 @@ use bytes::Bytes;
 pub(super) use delivery::is_control;
 use link::{Link, Phase};
 use request::Kind;
+use succession::Retired;
 
 /// The maximum number of links serviced in one turn, since each may request a consumer.
 const MAX_PER_TURN: usize = 16;
@@ -44,6 +46,8 @@ const MAX_PER_TURN: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Sourcing {
     links: Vec<Link>,
+    /// The consumers that are still to be deleted, oldest first.
+    retired: Vec<Retired>,
     next_subscription: u64,
     /// For the mirrors and sources of which this stream is the origin.
     restore_point: Option<Box<RestorePoint>>,
@@ -53,11 +57,13 @@ pub(super) struct Sourcing {
 
 impl Sourcing {
     pub(super) fn next_deadline(&self) -> Option<Timestamp> {
-        self.links.iter().filter_map(Link::deadline).min()
+        let deletions = self.retired.iter().filter_map(|it| it.due);
+        self.links.iter().filter_map(Link::deadline).chain(deletions).min()
     }
 
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         self.links.iter_mut().for_each(|link| link.clock_stepped(step));
+        step.shift(self.retired.iter_mut().filter_map(|it| it.due.as_mut()));
     }
 
     fn link(&self, number: usize) -> Option<&Link> {
@@ -114,12 +120,16 @@ impl Stream {
             self.drop_silent(number);
         }
         self.sourcing.links.clear();
+        self.forget_retired(|_| true);
     }
 
-    /// Asks the origins to delete the consumers created for this stream. If a request is lost, the
-    /// consumer expires through inactivity.
+    /// Asks the origins to delete the consumers created for this stream. If a request is lost, a
+    /// direct consumer expires, but a durable stays.
     pub(super) fn delete_sourcing_consumers(&mut self) {
-        for (source, name) in self.own_consumers(&self.config) {
+        let mut consumers = self.own_consumers(&self.config);
+        let retired = self.sourcing.retired.iter();
+        consumers.extend(retired.map(|it| (it.origin.clone(), it.name.clone())));
+        for (source, name) in consumers {
             self.send_now(Outbound::plain(request::delete_subject(&source, &name), ""));
         }
     }
@@ -157,17 +167,6 @@ impl Stream {
             return;
         }
 
-        let before = self.own_consumers(old);
-        let after = self.own_consumers(&self.config);
-        for (source, name) in before {
-            let is_same = |(other, kept): &(StreamSource, String)| {
-                *kept == name && other.name == source.name && other.external == source.external
-            };
-            if !after.iter().any(is_same) {
-                self.send_now(Outbound::plain(request::delete_subject(&source, &name), ""));
-            }
-        }
-
         let mut existing = std::mem::take(&mut self.sourcing.links);
         let mut added = Vec::new();
         for (number, source) in self.config.sources.clone().iter().enumerate() {
@@ -196,6 +195,7 @@ impl Stream {
             }
         }
 
+        self.replace_consumers(old, &added, now);
         self.recover_positions(added.clone());
         for number in added {
             self.retry(number, now);
@@ -256,6 +256,8 @@ impl Stream {
 
     /// Runs the link timers that are due.
     pub(super) fn tick_sourcing(&mut self, now: Timestamp) {
+        self.delete_retired(now);
+
         let mut left = MAX_PER_TURN;
         for number in 0..self.sourcing.links.len() {
             let Some(link) = self.sourcing.link_mut(number) else { break };
@@ -321,7 +323,7 @@ impl Stream {
     ) {
         let links = &mut self.sourcing.links;
         let Some(number) = links.iter().position(|link| link.subscription() == Some(id)) else {
-            return;
+            return self.deletion_replied(id, &message.payload);
         };
         match links[number].phase {
             Phase::Receiving { .. } => self.delivered(number, message, now),
@@ -400,6 +402,7 @@ impl Stream {
             super::republish::put(&mut header, headers::LAST_CONSUMER, link.delivered);
             super::republish::put(&mut header, headers::LAST_STREAM, link.origin_sequence);
             header.extend_from_slice(b"\r\n");
+            link.ack_floor = link.ack_floor.and(Some(link.origin_sequence));
             self.send_held(Outbound::status(message.reply.clone(), header));
             return;
         }

@@ -78,6 +78,15 @@ pub(super) fn reply_prefix(
     context: &StreamContext,
 ) -> String {
     let consumer = requested.map(|it| &it.name).or(source.consumer.as_ref().map(|it| &it.name));
+    reply_prefix_for(source, consumer.map(String::as_str), context)
+}
+
+/// The [`reply_prefix`] of a request about the consumer of this name.
+pub(super) fn reply_prefix_for(
+    source: &StreamSource,
+    consumer: Option<&str>,
+    context: &StreamContext,
+) -> String {
     let Some(consumer) = consumer.filter(|_| context.api_reply_v2) else {
         return "$JSC.R".to_owned();
     };

@@ -43,7 +43,10 @@ impl Stream {
         } else if link.taken > 0 || !link.is_position_lost {
             // What the last consumer has skipped may be other messages by now.
             link.origin_sequence = link.taken;
-            link.next_sequence = link.taken.saturating_add(1);
+            // The successor of a renamed durable delivers again what that had pending, or a work
+            // queue would keep those jobs. The link passes over them, and acknowledges them.
+            let floor = link.ack_floor.filter(|_| !link.has_consumer);
+            link.next_sequence = link.taken.min(floor.unwrap_or(u64::MAX)).saturating_add(1);
         }
 
         let is_provided = link.source.consumer.is_some();
@@ -377,6 +380,7 @@ impl Stream {
             Kind::Mirror => start.max(last),
             Kind::Source => start.max(link.origin_sequence),
         };
+        self.consumer_confirmed(number, config.is_durable().then_some(start), now);
     }
 
     /// Advances a mirror to where its consumer starts, skipping the sequences that the origin no

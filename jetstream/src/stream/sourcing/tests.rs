@@ -46,7 +46,7 @@ impl Request {
     }
 }
 
-/// The requests made up to `time` from now.
+/// The requests for consumers made up to `time` from now.
 fn requests(bench: &mut Bench, time: Duration) -> Vec<Request> {
     bench.wait(time);
     let effects = bench.effects();
@@ -60,6 +60,7 @@ fn requests(bench: &mut Bench, time: Duration) -> Vec<Request> {
             }
             _ => None,
         })
+        .filter(|request| !request.subject().contains(".DELETE."))
         .collect()
 }
 
@@ -834,6 +835,59 @@ fn sources_come_and_go_with_the_configuration() {
     let names: Vec<String> =
         bench.stream.sources_info(bench.now).into_iter().map(|info| info.name).collect();
     assert_eq!(names, ["B", "C"]);
+}
+
+/// The requests for deletion among some effects.
+fn deletions(effects: &[StreamEffect]) -> Vec<Request> {
+    let requests = effects.windows(2).filter_map(|pair| match pair {
+        [StreamEffect::Subscribe { id, .. }, StreamEffect::Send(message)] => {
+            Some(Request { responses: *id, message: message.clone() })
+        }
+        _ => None,
+    });
+    requests.filter(|request| request.subject().contains(".DELETE.")).collect()
+}
+
+#[test]
+fn a_renamed_durable_is_deleted_after_its_successors_exist_and_until_that_is_confirmed() {
+    for restarts in [false, true] {
+        let mut bench = Bench::new(sourcing(vec![filtered("O", "a")]));
+        let former = request(&mut bench).config()["name"].as_str().expect("text").to_owned();
+        bench.update(sourcing(vec![filtered("O", "a"), filtered("O", "b")])).expect("allowed");
+        if restarts {
+            bench.stream.start(bench.now);
+        }
+        assert!(bench.sent().is_empty());
+
+        let mut sent = Vec::new();
+        for asked in requests(&mut bench, Duration::from_millis(2_500)) {
+            assert!(sent.is_empty(), "a successor is missing");
+            let mut config = asked.config();
+            config["durable_name"] = config["name"].clone();
+            let body = serde_json::json!({ "name": "C", "config": config }).to_string();
+            sent = deletions(&respond(&mut bench, &asked, &body));
+        }
+
+        for code in [10008, 10014] {
+            assert_eq!(sent.len(), 1, "{restarts} {code}");
+            assert_eq!(sent[0].subject(), format!("$JS.API.CONSUMER.DELETE.O.{former}"));
+            let error = format!(r#"{{"error":{{"code":400,"err_code":{code}}}}}"#);
+            respond(&mut bench, &sent[0], &error);
+            bench.wait(seconds(8));
+            sent = deletions(&bench.effects());
+        }
+        assert!(sent.is_empty());
+    }
+}
+
+#[test]
+fn a_source_that_returns_ends_the_deletion_of_its_consumer() {
+    let mut bench = Bench::new(sourcing(vec![origin("A"), origin("B")]));
+    bench.update(sourcing(vec![origin("B")])).expect("allowed");
+    assert_eq!(deletions(&bench.effects()).len(), 1);
+    bench.update(sourcing(vec![origin("A"), origin("B")])).expect("allowed");
+    bench.wait(seconds(10));
+    assert!(deletions(&bench.effects()).is_empty());
 }
 
 #[test]
