@@ -170,6 +170,17 @@ fn a_source_misses_nothing_while_its_consumer_is_renamed() {
 }
 
 #[test]
+fn a_wider_filter_takes_the_older_jobs_of_a_replicated_work_queue() {
+    let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+    cluster.send_all(&[("s.b", "", "1"), ("s.a", "", "0")]);
+    cluster.add_stream(both(json!({ "filter_subject": "s.a" }))[1].clone());
+    cluster.seconds(5);
+    cluster.edit("T", json!({ "sources": [{ "name": "S" }] }));
+    cluster.seconds(10);
+    assert_eq!((cluster.content("T"), cluster.content("S")), (numbers(0..2), numbers(0..0)));
+}
+
+#[test]
 fn the_consumer_of_a_mirror_counts_for_no_limit_and_takes_no_subjects_of_a_work_queue() {
     let filtered = json!({ "subject_transforms": [{ "src": "s.a" }, { "src": "s.b" }] });
     for (origin, filters) in [(json!({}), &[""][..]), (filtered, &["s.a", "s.b"])] {

@@ -7,8 +7,8 @@ use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy, StreamConfig};
 const CREATE: [&str; 4] = ["$JS", "API", "CONSUMER", "CREATE"];
 const DURABLE_CREATE: [&str; 5] = ["$JS", "API", "CONSUMER", "DURABLE", "CREATE"];
 
-/// The metadata with which a request moves the durable consumer of a mirror or source before its
-/// configured start: a sequence or a time. A Go replica would refuse a change of the start itself.
+/// The metadata with which a request moves the durable consumer of a mirror or source back behind
+/// its ack floor: a sequence or a time. A Go replica would refuse a change of the start itself.
 pub(crate) const EARLIER_START: &str = "_nats.sourcing.start";
 
 /// How a consumer is asked for.
@@ -131,15 +131,21 @@ pub(crate) fn keep_unchangeable(config: &mut ConsumerConfig, current: &ConsumerC
     }
 }
 
-/// The value of [`EARLIER_START`], if the requested start may lie before the current one.
+/// The value of [`EARLIER_START`], if the consumer may have passed requested messages without
+/// delivering them: those before its start, or outside its filters.
 fn earlier_start(requested: &ConsumerConfig, current: &ConsumerConfig) -> Option<String> {
-    if requested.opt_start_seq > 0 {
-        let sequence = requested.opt_start_seq;
-        return (sequence < current.opt_start_seq).then(|| sequence.to_string());
-    }
-    let [time, current_time] =
-        [requested, current].map(|it| it.opt_start_time.map(|time| time.to_timestamp()));
-    // No time is earlier than any.
-    let is_earlier = current.opt_start_seq > 1 || time < current_time;
-    is_earlier.then(|| time.map_or_else(|| "1".to_owned(), |time| time.to_string()))
+    let (start, is_earlier) = if requested.opt_start_seq > 0 {
+        (requested.opt_start_seq.to_string(), requested.opt_start_seq < current.opt_start_seq)
+    } else {
+        let [time, current_time] =
+            [requested, current].map(|it| it.opt_start_time.map(|time| time.to_timestamp()));
+        // No time is earlier than any.
+        let is_earlier = current.opt_start_seq > 1 || time < current_time;
+        (time.map_or_else(|| "1".to_owned(), |time| time.to_string()), is_earlier)
+    };
+
+    let changes_filters = !requested.filters().eq(current.filters());
+    // The request that changed them may have found the consumer without a leader.
+    let is_repeated = current.metadata.get(EARLIER_START) == Some(start.as_str());
+    (is_earlier || changes_filters || is_repeated).then_some(start)
 }

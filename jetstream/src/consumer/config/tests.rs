@@ -691,6 +691,25 @@ fn request_cannot_change_a_pause_or_where_a_source_started() {
 }
 
 #[test]
+fn new_filters_move_the_durable_of_a_source_back_until_it_has_copied_more() {
+    let asked = |filter: &str, opt_start_seq: u64| ConsumerConfig {
+        sourcing: true,
+        filter_subject: filter.to_owned(),
+        opt_start_seq,
+        ..pull()
+    };
+    let mut current = asked("a", 0);
+    for (filter, start, moves_to) in
+        [("a", 0, None), ("*", 0, Some("1")), ("*", 0, Some("1")), ("*", 5, None)]
+    {
+        let mut requested = asked(filter, start);
+        request::keep_unchangeable(&mut requested, &current);
+        assert_eq!(requested.metadata.get(request::EARLIER_START), moves_to);
+        current = requested;
+    }
+}
+
+#[test]
 fn features_need_an_api_level() {
     let until = DateTime::parse("2030-01-01T00:00:00Z").ok();
     assert_eq!(pull().required_api_level(), 0);

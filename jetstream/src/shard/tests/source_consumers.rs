@@ -186,3 +186,30 @@ fn copied_jobs_go_with_the_last_durable_that_has_held_them() {
     server.delete_consumer("O", "JS_SRC_away");
     assert_eq!(server.messages("O"), 1);
 }
+
+/// The durable went on after its ack floor, and the older jobs stayed in the queue.
+#[test]
+fn a_source_with_a_wider_filter_gets_the_jobs_that_it_had_passed() {
+    for (first_start, second_start, left) in [(0, 0, 0), (3, 0, 0), (0, 2, 1)] {
+        for restarts in [false, true] {
+            let from = |filter: &str, start: u64| {
+                let source = json!({"name": "O", "filter_subject": filter, "opt_start_seq": start});
+                json!([source])
+            };
+            let mut server = with_origin("workqueue");
+            server.publish_many("o.b", 2);
+            server.publish("o.a", "");
+            server.stream(json!({"name": "T", "sources": from("o.a", first_start)}));
+            server.seconds(5);
+            server.change("T", &json!({"sources": from("o.*", second_start)}));
+            if restarts {
+                server.restart();
+            }
+            server.publish("o.b", "");
+            server.seconds(10);
+
+            let case = format!("{first_start} {second_start} {restarts}");
+            assert_eq!((server.messages("T"), server.messages("O")), (4 - left, left), "{case}");
+        }
+    }
+}
