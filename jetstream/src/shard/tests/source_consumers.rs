@@ -168,8 +168,11 @@ fn a_source_keeps_its_backlog_when_others_come_and_go() {
             server.seconds(8);
 
             let case = format!("{retention} {restarts}: {before} to {after}");
-            assert_eq!((server.messages("T"), server.messages("O")), (4, 0), "{case}");
-            assert_eq!(server.state("O")["consumer_count"], consumers, "{case}");
+            assert_eq!(server.messages("T"), 4, "{case}");
+            // A restart amid the rename leaves the former durable, which holds its messages.
+            let expected: u64 = if restarts { consumers + 1 } else { consumers };
+            assert_eq!(server.state("O")["consumer_count"], expected, "{case}");
+            assert_eq!(server.messages("O") > 0, restarts, "{case}");
         }
     }
 }

@@ -81,20 +81,12 @@ pub fn source_hash(
     source: &StreamSource,
     sources: &[StreamSource],
 ) -> String {
-    let [alone, among_others] = source_hashes(stream, account, domain, source);
-    let is_alone = sources.iter().filter(|other| other.name == source.name).count() <= 1;
-    if is_alone { alone } else { among_others }
-}
-
-/// Both values that the [`source_hash`] of a source can have.
-pub(super) fn source_hashes(
-    stream: &str,
-    account: &str,
-    domain: Option<&str>,
-    source: &StreamSource,
-) -> [String; 2] {
     let id = mirror_hash(stream, account, domain);
-    [short_hash(&id), short_hash(&format!("{id} {}", index_name(source)))]
+    if sources.iter().filter(|other| other.name == source.name).count() > 1 {
+        short_hash(&format!("{id} {}", index_name(source)))
+    } else {
+        short_hash(&id)
+    }
 }
 
 /// What tells a stream from others of its name: a hash of the time of its creation.

@@ -5,10 +5,13 @@
 //! To keep the former name is no way out: a Go server that takes the stream over would ask for the
 //! new one, and the former durable would hold the origin's messages for ever.
 //!
+//! Only the leader that applies the update knows the former name, so a restart amid a rename leaves
+//! that durable. To guess the name could delete the durable of another stream.
+//!
 //! Invariant: a durable is deleted only when the consumers that take over its backlog exist.
 
 use super::link::{Link, MAX_BACKOFF, Phase, REPEAT_INTERVAL};
-use super::request::{self, CreateResponse, Kind};
+use super::request::{self, CreateResponse};
 use super::{MAX_PER_TURN, names};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{StreamConfig, StreamSource};
@@ -131,29 +134,8 @@ impl Stream {
         let is_first = lacks_consumer(link);
         link.ack_floor = ack_floor;
         link.has_consumer = true;
-        if !is_first {
-            return;
-        }
-
-        if link.kind == Kind::Source && ack_floor.is_some() {
-            self.retire_other_name(number);
-        }
-        self.release_retired(now);
-    }
-
-    /// Retires the name that a source's consumer does not have now. Nothing records whether an
-    /// earlier leader or run has left a durable of that name.
-    fn retire_other_name(&mut self, number: usize) {
-        let Some(Link { source, .. }) = self.sourcing.links.get(number) else { return };
-        let current = self.consumer_name(&self.config, Kind::Source, source);
-        let (stream, account) = (&self.config.name, &self.context.account);
-        for hash in names::source_hashes(stream, account, self.context.domain.as_deref(), source) {
-            let name = format!("{}{hash}", Kind::Source.name_prefix());
-            let other = Retired::new(source, name, None);
-            let is_known = self.sourcing.retired.iter().any(|it| it.key() == other.key());
-            if other.name != current && !is_known {
-                self.sourcing.retired.push(other);
-            }
+        if is_first {
+            self.release_retired(now);
         }
     }
 

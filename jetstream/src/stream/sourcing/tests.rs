@@ -46,7 +46,7 @@ impl Request {
     }
 }
 
-/// The requests for consumers made up to `time` from now.
+/// The requests made up to `time` from now.
 fn requests(bench: &mut Bench, time: Duration) -> Vec<Request> {
     bench.wait(time);
     let effects = bench.effects();
@@ -60,7 +60,6 @@ fn requests(bench: &mut Bench, time: Duration) -> Vec<Request> {
             }
             _ => None,
         })
-        .filter(|request| !request.subject().contains(".DELETE."))
         .collect()
 }
 
@@ -868,8 +867,12 @@ fn a_renamed_durable_is_deleted_after_its_successors_exist_and_until_that_is_con
             sent = deletions(&respond(&mut bench, &asked, &body));
         }
 
+        if restarts {
+            assert!(sent.is_empty(), "the former name may be that of another stream's durable");
+            continue;
+        }
         for code in [10008, 10014] {
-            assert_eq!(sent.len(), 1, "{restarts} {code}");
+            assert_eq!(sent.len(), 1, "{code}");
             assert_eq!(sent[0].subject(), format!("$JS.API.CONSUMER.DELETE.O.{former}"));
             let error = format!(r#"{{"error":{{"code":400,"err_code":{code}}}}}"#);
             respond(&mut bench, &sent[0], &error);

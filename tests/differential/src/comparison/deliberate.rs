@@ -528,19 +528,6 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "asks to delete the name that it does not use",
-        effect: Effect::Shows,
-        modes: WITH_GO,
-        applies: |cx, at| {
-            let has_durable =
-                ["A", "B"].iter().any(|it| cx.stream_config(it)["retention"] == "interest");
-            cx.has_copy()
-                && has_durable
-                && (at.has("/api/total") || at.has("/api/errors"))
-                && at.is_left_ahead()
-        },
-    },
-    Deliberate {
         sentence: "A source with new filters gets all that its origin still has",
         effect: Effect::Diverges,
         modes: WITH_GO,
