@@ -7,14 +7,16 @@
 //!
 //! Invariant: at most [`MAX_BYTES`] are granted, or one larger reservation alone.
 
+use jetstream::disk::MAX_JOURNALED_REFILL_BYTES;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The size of the budget. Below the 16 MiB of docs/scaling.md, it leaves room for the headers of
-/// records and for tombstones.
+/// The size of the budget. Below the 16 MiB of docs/scaling.md, it leaves room for what is synced
+/// only in the journal, for the headers of records and for tombstones.
 pub(crate) const MAX_BYTES: usize = 12 << 20;
+const _: () = assert!(MAX_BYTES as u64 + MAX_JOURNALED_REFILL_BYTES <= 14 << 20);
 
 /// The budget of one server, which its shards share.
 #[derive(Default)]

@@ -215,6 +215,8 @@ pub struct DiskJob {
     earlier: Vec<Weak<DiskJob>>,
     /// See [`DiskJob::creates`].
     new_dir: Option<PathBuf>,
+    /// See [`DiskJob::mark_refill`].
+    is_refill: bool,
 }
 
 impl DiskJob {
@@ -255,6 +257,12 @@ impl DiskJob {
     /// journal then takes all of it, with its subdirectories, in place of the job's syncs there.
     pub fn creates(&mut self, dir: PathBuf) {
         self.new_dir = Some(dir);
+    }
+
+    /// Declares that the job syncs what a catch-up has written. That is to be written back, and not
+    /// only durable, so the journal takes [little](super::MAX_JOURNALED_REFILL_BYTES) of it.
+    pub(crate) fn mark_refill(&mut self) {
+        self.is_refill = true;
     }
 
     /// Adds a sync of a directory.
@@ -414,7 +422,9 @@ impl DiskJob {
             journaled = disk.journal().map(|_| disk);
             total = total.saturating_add(bytes);
         }
-        Some((journaled.filter(|_| total <= MAX_JOB_BYTES)?, count))
+        let disk = journaled?;
+        let room = if self.is_refill { disk.journal()?.room_for_refill() } else { MAX_JOB_BYTES };
+        (total <= room).then_some((disk, count))
     }
 
     /// Syncs the directories that were created on the way to a new one. They are shared with
@@ -430,6 +440,11 @@ impl DiskJob {
 
     /// Adds the records of steps. Returns the files that they have staged.
     fn add_records(&self, steps: &[DiskStep], commit: &mut Commit<'_>) -> io::Result<Vec<PathBuf>> {
+        if self.is_refill {
+            let sizes = steps.iter().filter_map(|step| step.journal_bytes(None));
+            commit.count_refill(sizes.map(|(_, bytes)| bytes).sum())?;
+        }
+
         let mut staged = Vec::new();
         self.gate.pass(|| {
             self.new_dir.iter().try_for_each(|dir| commit.add_new_dir(dir))?;

@@ -33,8 +33,8 @@ use nix::errno::Errno;
 pub use job::{DiskJob, JobError};
 pub(crate) use journal::CheckpointNeed;
 pub use journal::{
-    DAMAGED_JOURNAL_DIR, JOURNAL_DIR, Journal, JournaledDisk, MAX_JOB_BYTES, OLD_JOURNAL_DIR,
-    Replayed,
+    DAMAGED_JOURNAL_DIR, JOURNAL_DIR, Journal, JournaledDisk, MAX_JOB_BYTES,
+    MAX_JOURNALED_REFILL_BYTES, OLD_JOURNAL_DIR, Replayed,
 };
 pub use mounts::sync_store_dir;
 pub use name::{FileName, STORE_DIR_NAME, is_file_name, shown_path};

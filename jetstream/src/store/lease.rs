@@ -139,6 +139,10 @@ impl Store for LeasedStore {
         self.store.with(|store| store.utilization()).unwrap_or(Err(StoreError::Closed))
     }
 
+    fn mark_refill(&mut self) {
+        self.store.postpone(|store| store.mark_refill());
+    }
+
     fn has_unsynced(&self) -> bool {
         self.store.with(|store| store.has_unsynced()).unwrap_or_default()
     }

@@ -424,6 +424,10 @@ pub trait Store: Send {
         Ok(self.durable_sequence())
     }
 
+    /// Declares that the next sync covers messages of a catch-up, which the journal may leave
+    /// unsynced in their blocks only [within a bound](crate::disk::MAX_JOURNALED_REFILL_BYTES).
+    fn mark_refill(&mut self) {}
+
     /// Whether there are possibly unsynced changes that the current sync does not cover.
     fn has_unsynced(&self) -> bool {
         false

@@ -290,6 +290,13 @@ impl Entries {
         self.call(now, |store| store.compact(upto)).map(|_| ())
     }
 
+    /// See [`Store::mark_refill`].
+    pub(super) fn mark_refill(&mut self) {
+        if let Some(store) = &mut self.store {
+            store.as_store().mark_refill();
+        }
+    }
+
     /// The job that does the waiting of the next [`Entries::sync`], if there is any.
     pub(super) fn start_sync(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.store.is_none() {

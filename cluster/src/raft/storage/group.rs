@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jetstream::config::StorageType;
-use jetstream::disk::{DiskJob, remove_dir_if_exists};
+use jetstream::disk::{DiskJob, Journal, MAX_JOB_BYTES, remove_dir_if_exists};
 use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::store::file::disk_error;
 use jetstream::util::time::Timestamp;
@@ -159,6 +159,7 @@ impl GroupFiles {
         &mut self,
         writes: &mut VecDeque<LogWrite>,
         lazy: bool,
+        is_refill: bool,
         now: Timestamp,
     ) -> StoreResult<PendingSync> {
         // A new log gets the same members again if it is opened after a crash.
@@ -183,7 +184,12 @@ impl GroupFiles {
                 LogWrite::Condition(condition) => self.promised.condition = *condition,
                 // The log must never have a term that `tav.idx` does not know.
                 _ if self.promised != *self.votes.content() => break,
-                LogWrite::Append(record) => self.append(record, now)?,
+                LogWrite::Append(record) => {
+                    self.append(record, now)?;
+                    if is_refill {
+                        self.entries.mark_refill();
+                    }
+                }
                 LogWrite::Truncate(last) => self.truncate(*last, now)?,
                 LogWrite::Install(snapshot) => {
                     entries::check(snapshot.last.index)?;
@@ -279,6 +285,11 @@ impl GroupFiles {
     /// groups that were used together do not ask for the disk together.
     pub(super) fn staggered(&self, longest: Duration) -> Duration {
         longest / 2 + longest / 2 / 256 * u32::from(self.location.seed() as u8)
+    }
+
+    /// See [`Journal::room_for_refill`].
+    pub(super) fn room_for_refill(&self) -> u64 {
+        self.location.disk.journal().map_or(MAX_JOB_BYTES, Journal::room_for_refill)
     }
 
     /// Whether the next entry has to open the store again, which reads a dozen files.

@@ -243,7 +243,7 @@ impl GroupLog {
     }
 
     /// As [`GroupLog::begin`], but the job takes only the first `max_bytes` of the queued entries,
-    /// or one entry, and syncs them despite an interval.
+    /// or one entry, and syncs them despite an interval, as a refill.
     pub(crate) fn begin_part(&mut self, max_bytes: usize, now: Timestamp) -> Option<LogJob> {
         let (count, _) = self.part(max_bytes);
         let later_writes = self.writes.split_off(count);
@@ -257,7 +257,7 @@ impl GroupLog {
         let later_reads: Vec<LogRead> = self.reads.extract_if(.., must_wait).collect();
 
         self.unsynced.must_sync = self.sync_interval.is_some();
-        let mut job = self.begin(now);
+        let mut job = self.begin(now).map(|job| LogJob { is_refill: true, ..job });
         if let Some(through) = job.as_mut().and_then(|job| job.through.as_mut()) {
             through.0 -= later_writes.len() as u64;
         }
@@ -329,6 +329,7 @@ impl GroupLog {
         Some(LogJob {
             files,
             lazy: may_wait && !is_full,
+            is_refill: false,
             through: (!self.writes.is_empty()).then_some(self.taken),
             writes: std::mem::take(&mut self.writes).into(),
             reads: std::mem::take(&mut self.reads),
@@ -413,6 +414,8 @@ pub struct LogJob {
     settles: bool,
     /// The job's entries need no sync.
     lazy: bool,
+    /// The job's entries have come in a catch-up.
+    is_refill: bool,
     written: StoreResult<()>,
     events: Vec<LogEvent>,
 }
@@ -433,8 +436,9 @@ impl LogJob {
         let reopens = appends && self.files.opens_slowly();
         let is_slow = reopens || (self.settles && self.files.rest() != Rest::Unsettled);
         let only_reads = self.writes.is_empty() && !self.reads.is_empty();
+        let room = if self.is_refill { self.files.room_for_refill() } else { MAX_JOB_BYTES };
         // The other half is for the headers of entries and records.
-        total.is_some_and(|total| total <= MAX_JOB_BYTES / 2) && !is_slow && !only_reads
+        total.is_some_and(|total| total <= room / 2) && !is_slow && !only_reads
     }
 
     /// Runs the job.
@@ -447,7 +451,7 @@ impl LogJob {
         while jobs.iter().any(|job| job.has_writes()) {
             let mut syncs = Vec::new();
             for job in jobs.iter_mut().filter(|job| job.has_writes()) {
-                match job.files.write(&mut job.writes, job.lazy, job.now) {
+                match job.files.write(&mut job.writes, job.lazy, job.is_refill, job.now) {
                     Ok(sync) => syncs.push((job, sync)),
                     Err(error) => job.written = Err(error),
                 }

@@ -81,6 +81,10 @@ pub(super) fn reserve(stream: StreamId, bytes: usize, cx: &mut ClusterContext<'_
         Entry::Occupied(stored) => stored.into_mut().merge(reservation),
         Entry::Vacant(place) => _ = place.insert(reservation),
     }
+    // Any sync may come first, such as that of a snapshot, and would end the reservation.
+    if let Some(replica) = cx.engine.replica(stream) {
+        replica.store().mark_refill();
+    }
     true
 }
 
@@ -188,6 +192,22 @@ mod tests {
 
         cluster.converge();
         assert_eq!(stored(&mut cluster), (120, 0));
+    }
+
+    /// A sync of the journal gave the budget back, and the blocks waited for a checkpoint.
+    #[test]
+    fn a_refill_that_would_fit_into_the_journal_syncs_its_block() {
+        let mut cluster = TestCluster::new(2);
+        cluster.add_stream(json!({ "num_replicas": 1 }));
+        cluster.send("s.a", "", &"x".repeat(100_000));
+        let other = 1 - cluster.leading("S");
+        let disk = cluster.synced_disk(other).clone();
+        let before = disk.unsynced_bytes();
+
+        cluster.edit("S", json!({ "num_replicas": 2 }));
+        assert_eq!(cluster.content("S").len(), 1);
+        let unsynced = disk.unsynced_bytes().saturating_sub(before);
+        assert!(unsynced < 80_000, "{unsynced} bytes are unsynced");
     }
 
     /// Logs were not counted, and stores only after they had written.

@@ -4,9 +4,10 @@ use parking_lot::RwLockReadGuard;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 use super::format::{ANCHOR_LEN, Kind, put_record};
-use super::{Journal, MAX_JOB_BYTES};
+use super::{Journal, MAX_JOB_BYTES, MAX_JOURNALED_REFILL_BYTES};
 use crate::disk::{DiskFile, OpenMode, read_full_at, staging_path, write_new};
 
 /// Collects records. An error of any method means that the change cannot go through the journal.
@@ -49,6 +50,14 @@ impl<'a> Commit<'a> {
         let epoch = self.journal.live().add(path, kind, end).ok_or_else(unfit)?;
         put_record(&mut self.records, (kind, epoch, offset), relative, data);
         Ok(())
+    }
+
+    /// Counts the bytes of a refill against [`MAX_JOURNALED_REFILL_BYTES`].
+    pub(crate) fn count_refill(&self, bytes: u64) -> io::Result<()> {
+        let add =
+            |used: u64| used.checked_add(bytes).filter(|sum| *sum <= MAX_JOURNALED_REFILL_BYTES);
+        let used = &self.journal.refill_bytes;
+        used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map(drop).map_err(|_| unfit())
     }
 
     /// Adds bytes that were written to a file. All before them must be durable.

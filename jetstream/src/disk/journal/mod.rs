@@ -32,7 +32,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 pub(super) use self::commit::Commit;
 pub use self::directory::{DAMAGED_JOURNAL_DIR, JOURNAL_DIR, OLD_JOURNAL_DIR};
@@ -49,6 +49,12 @@ use super::{OpenMode, SharedDisk, is_exhausted, is_full, sync_store_dir};
 
 /// The most bytes of a job that go through the journal. More are not worth writing twice.
 pub const MAX_JOB_BYTES: u64 = 128 << 10;
+/// The most bytes of [refills](super::DiskJob::mark_refill) that are durable only through the
+/// journal. Their own files stay unsynced until a checkpoint, which writes them in one burst.
+pub const MAX_JOURNALED_REFILL_BYTES: u64 = 2 << 20;
+/// One refill may take this part of what is left of that. So the room goes to the small ones, of
+/// which a restart has thousands.
+const REFILL_SHARES: u64 = 64;
 /// The length of a segment, and the number of live paths, from which on a checkpoint is urgent.
 const CHECKPOINT_BYTES: u64 = 32 << 20;
 const CHECKPOINT_PATHS: usize = 50_000;
@@ -101,6 +107,8 @@ pub struct Journal {
     /// A [`CheckpointNeed`].
     need: AtomicU8,
     is_checkpoint_claimed: AtomicBool,
+    /// The bytes of refills that no completed checkpoint has covered.
+    refill_bytes: AtomicU64,
     /// See [`Replayed::unrestored`]. Unset if there is nothing.
     unrestored: OnceLock<Subtrees>,
 }
@@ -128,6 +136,7 @@ impl Journal {
             is_open: false.into(),
             need: (CheckpointNeed::None as u8).into(),
             is_checkpoint_claimed: false.into(),
+            refill_bytes: AtomicU64::new(0),
             unrestored: OnceLock::new(),
         }
     }
@@ -234,6 +243,8 @@ impl Journal {
         let is_open = self.is_open.load(Ordering::Relaxed);
         let next = is_open.then(|| self.directory.create_segment().ok());
 
+        // The commits that have counted these bytes end before the epoch does.
+        let refill_bytes = self.refill_bytes.load(Ordering::Relaxed);
         let no_voiding = (attempt == Attempt::Repair).then(|| self.voiding.write());
         let mut unsynced = Unsynced::default();
         let (epoch, removals, suspects) = {
@@ -259,6 +270,7 @@ impl Journal {
 
         let held = self.live().relying_on(errors.keys());
         self.drop_records(&old, &held)?;
+        self.refill_bytes.fetch_sub(refill_bytes, Ordering::Relaxed);
         let mut live = self.live();
         live.end_checkpoint(epoch, removals, &held);
         live.failures.set_held(held, &errors);
@@ -301,6 +313,12 @@ impl Journal {
         let needs = [CheckpointNeed::None, CheckpointNeed::Later, CheckpointNeed::Now];
         let need = needs[usize::from(self.need.load(Ordering::Relaxed))];
         (need, self.directory.last_number())
+    }
+
+    /// What replaces [`MAX_JOB_BYTES`] for a refill at the moment. Does not wait.
+    pub fn room_for_refill(&self) -> u64 {
+        let used = self.refill_bytes.load(Ordering::Relaxed);
+        MAX_JOURNALED_REFILL_BYTES.saturating_sub(used) / REFILL_SHARES
     }
 
     /// Whether the caller is the one to run the next checkpoint. Does not wait.

@@ -464,3 +464,28 @@ fn an_open_file_is_guarded_under_its_new_name() {
         assert_eq!(store.after_power_loss().0.disk.read(&moved).expect("a block"), before);
     }
 }
+
+#[test]
+fn refills_of_any_size_leave_a_bounded_part_of_their_files_unsynced() {
+    for (len, together) in [(10_000, 1), (10_000, 300), (30_000, 7), (100_000, 4)] {
+        let (store, _) = Store::with_old_files();
+        let room = store.journal().room_for_refill();
+        let refill = |number: &usize| {
+            let path = dir("S").join(format!("msgs/{number}.blk"));
+            let mut job = store.append(&path, &vec![1; len]).expect("written");
+            job.mark_refill();
+            job
+        };
+        let numbers: Vec<usize> = (0..3_000_000 / len).collect();
+        for part in numbers.chunks(together) {
+            let jobs: Vec<DiskJob> = part.iter().map(refill).collect();
+            DiskJob::run_together(&jobs.iter().collect::<Vec<_>>());
+            jobs.iter().try_for_each(run).expect("synced");
+            let unsynced = store.sim.unsynced_bytes() as u64;
+            assert!(unsynced <= MAX_JOURNALED_REFILL_BYTES, "{len}, {together}: {unsynced}");
+        }
+
+        store.journal().checkpoint().expect("synced");
+        assert_eq!(store.journal().room_for_refill(), room);
+    }
+}

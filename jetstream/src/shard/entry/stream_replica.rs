@@ -432,7 +432,7 @@ impl StreamEntry {
     }
 
     /// Whether a replica's messages up to `last` would survive a power loss without its log. If
-    /// not, starts a sync.
+    /// not, starts the sync of a [refill](Store::mark_refill).
     pub fn sync_through(&mut self, last: StreamSequence, cx: &mut ShardContext<'_>) -> bool {
         let StoreState::Free(mut store) = self.store_state() else { return false };
         let durable = store.get().durable_sequence();
@@ -444,6 +444,7 @@ impl StreamEntry {
             return true;
         }
         if self.responses.is_empty() {
+            self.stream.store().mark_refill();
             // No group has the id 0, so nobody waits for this mark.
             self.hold_mark(GroupId::default(), cx);
         }

@@ -118,6 +118,10 @@ impl Store for FileStore {
         FileStore::end_sync(self).map(StreamSequence::new)
     }
 
+    fn mark_refill(&mut self) {
+        self.syncs.mark_refill();
+    }
+
     fn has_unsynced(&self) -> bool {
         !self.closed && self.failed.is_none() && FileStore::has_unsynced(self)
     }

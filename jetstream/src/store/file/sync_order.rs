@@ -69,6 +69,8 @@ pub(super) struct SyncOrder {
     first: DiskJob,
     /// `first` includes renaming staged meta files.
     meta_staged: bool,
+    /// The next sync covers records of a catch-up.
+    has_refill: bool,
     /// Blocks before the last one whose files have unsynced bytes.
     unsynced: Vec<u32>,
     names: Names,
@@ -120,6 +122,11 @@ impl SyncOrder {
     /// Whether the next or the current sync renames new meta files into place.
     pub(super) fn has_staged_meta(&self) -> bool {
         self.meta_staged || self.under_way.as_ref().is_some_and(|sync| sync.changes_meta)
+    }
+
+    /// Makes the next sync that of a [refill](DiskJob::mark_refill).
+    pub(super) fn mark_refill(&mut self) {
+        self.has_refill = true;
     }
 
     /// Records that a block is no longer the last one. Its file closes once it is durable.
@@ -257,6 +264,10 @@ impl SyncOrder {
             !self.has_dropped() || !blocks.iter().any(Block::is_unsynced),
             "an unlink would overtake the sync of a block"
         );
+        // The mark may come before its records, so it stays until a sync has some.
+        if first_block != u32::MAX && std::mem::take(&mut self.has_refill) {
+            job.mark_refill();
+        }
 
         for (file, path) in std::mem::take(&mut self.dropped_unsynced) {
             // A crash may bring the file back, and a torn file would look like data loss.

@@ -92,6 +92,23 @@ fn a_new_log_takes_no_sync_and_the_votes_and_first_entries_of_all_take_two() {
     assert_eq!(syncs(&disk), before + 2);
 }
 
+#[test]
+fn a_catch_up_in_small_parts_leaves_little_to_the_checkpoint() {
+    let disk = SimDisk::new(1);
+    let (_, [mut log]) = with_logs(&disk, &None, [GROUP]);
+    let data: &'static str = "x".repeat(10_000).leak();
+    let mut shared = 0;
+    for index in 1..=300 {
+        log.write(LogWrite::Append(entry(Position::new(1, index), 1, data)));
+        let mut job = log.begin_part(usize::MAX, at(0)).expect("a write");
+        shared += usize::from(job.shares_syncs());
+        job.run();
+        assert!(log.finish(job).iter().any(|event| matches!(event, LogEvent::Synced(_))));
+        assert!(disk.unsynced_bytes() <= 2 << 20, "{} are unsynced", disk.unsynced_bytes());
+    }
+    assert!((1..200).contains(&shared), "{shared} jobs would run with those of clients");
+}
+
 /// Runs the job that a log wants at its next deadline.
 fn run_maintenance(log: &mut GroupLog) {
     let due = log.next_deadline().expect("the log has a deadline");
