@@ -2,6 +2,7 @@
 
 use crate::{api, client, consumer, create, request, start};
 use std::fs;
+use support::wait_until;
 
 /// A consumer on a memory stream with a NUL in its name failed every later checkpoint.
 #[test]
@@ -51,6 +52,26 @@ fn a_failing_stream_shows_no_path_stops_no_other_and_fails_liveness() {
         assert_eq!(reply["success"], true, "{reply}");
     }
     assert_eq!(server.monitor("/healthz?js-enabled-only=true")["status"], "unavailable");
+}
+
+/// Publishes went to the unlinked file, and were acknowledged.
+#[test]
+fn a_stream_whose_files_are_deleted_refuses_publishes_and_fails_liveness() {
+    for deleted in ["jetstream", "jetstream/$G/streams/A"] {
+        let store = tempfile::tempdir().expect("a directory");
+        let server = start(store.path(), "", "");
+        let mut wire = client(&server, "");
+        create(&mut wire, "A", "");
+        request(&mut wire, "A", "first");
+        let is_live = || server.monitor("/healthz?js-enabled-only=true")["status"] == "ok";
+        assert!(is_live());
+
+        // The server may create a file meanwhile.
+        wait_until("the deletion", || fs::remove_dir_all(store.path().join(deleted)).ok());
+        assert!(deleted != "jetstream" || !is_live(), "also without a publish");
+        wait_until("a refusal", || request(&mut wire, "A", "x").contains("error").then_some(()));
+        wait_until("a failed probe", || (!is_live()).then_some(()));
+    }
 }
 
 /// A single Go server takes every other entry for an account, and is then never healthy.

@@ -117,6 +117,12 @@ pub trait DiskFile: Debug + Send + Sync {
         Ok(())
     }
 
+    /// Whether the file has no name any more, so that its content ends when it is closed. False if
+    /// this disk cannot tell.
+    fn is_unlinked(&self) -> bool {
+        false
+    }
+
     /// Whether the file may stay open while idle. False when the process is short of file
     /// descriptors.
     fn may_stay_open(&self) -> bool {

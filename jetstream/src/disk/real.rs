@@ -52,6 +52,10 @@ impl DiskFile for RealFile {
         platform::reserve(&self.0, offset, len)
     }
 
+    fn is_unlinked(&self) -> bool {
+        self.0.metadata().is_ok_and(|found| found.nlink() == 0)
+    }
+
     fn may_stay_open(&self) -> bool {
         // The kernel assigns the lowest free descriptor, so a high number means that most are
         // taken.

@@ -226,6 +226,13 @@ impl Handle {
         self.shards.iter().any(|shard| shard.needs_restart.load(Ordering::Relaxed))
     }
 
+    /// Whether the store directory was deleted, moved or replaced since the start. This asks the
+    /// disk, unless that has stalled.
+    pub fn has_lost_store(&self) -> bool {
+        let dir = &self.settings.store_dir;
+        !self.has_stalled_disk() && self.lock.lock().as_ref().is_some_and(|it| it.is_displaced(dir))
+    }
+
     /// Whether JetStream is neither stopped nor disabled.
     pub fn is_enabled(&self) -> bool {
         !self.disabled.load(Ordering::Relaxed)

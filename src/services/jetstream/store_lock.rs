@@ -6,6 +6,7 @@
 //! that they have open for writing, as far as `/proc` shows them.
 
 use super::StartError;
+use jetstream::disk::if_exists;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use std::ffi::OsStr;
@@ -19,7 +20,18 @@ const MAX_FILES: usize = 100_000;
 /// Keeps other servers off a store directory.
 #[derive(Debug)]
 pub(super) struct StoreLock {
-    _directory: Flock<File>,
+    directory: Flock<File>,
+}
+
+impl StoreLock {
+    /// Whether `dir` no longer leads to the locked directory. Another error proves nothing.
+    pub(super) fn is_displaced(&self, dir: &Path) -> bool {
+        match (if_exists(fs::metadata(dir)), self.directory.metadata()) {
+            (Ok(None), _) => true,
+            (Ok(found), Ok(locked)) => !is_same(Some(locked), found),
+            _ => false,
+        }
+    }
 }
 
 /// Takes the store directory for this server. Nothing is held where the file system knows no locks.
@@ -33,7 +45,7 @@ pub(super) fn take(dir: &Path, warn: impl FnOnce(String)) -> Result<Option<Store
             Flock::lock(directory, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| errno)
         });
     let lock = match locked {
-        Ok(directory) => Some(StoreLock { _directory: directory }),
+        Ok(directory) => Some(StoreLock { directory }),
         Err(Errno::EWOULDBLOCK) => return Err(in_use(dir, holder(dir))),
         Err(errno) => {
             warn(format!(
@@ -167,5 +179,18 @@ mod tests {
         assert_eq!(holder(store.path()), Some(std::process::id()));
         drop(lock);
         assert_eq!(holder(store.path()), None);
+    }
+
+    #[test]
+    fn a_directory_that_is_deleted_or_made_anew_is_not_the_locked_one() {
+        let store = tempfile::tempdir().expect("a directory");
+        let dir = store.path().join("jetstream");
+        fs::create_dir(&dir).expect("made");
+        let lock = take(&dir, drop).ok().flatten().expect("locked");
+        assert!(!lock.is_displaced(&dir));
+        fs::remove_dir(&dir).expect("removed");
+        assert!(lock.is_displaced(&dir));
+        fs::create_dir(&dir).expect("made");
+        assert!(lock.is_displaced(&dir));
     }
 }

@@ -103,6 +103,10 @@ impl DiskFile for TimedFile {
         self.times.watch(|| self.file.reserve(offset, len))
     }
 
+    fn is_unlinked(&self) -> bool {
+        self.times.watch(|| self.file.is_unlinked())
+    }
+
     fn may_stay_open(&self) -> bool {
         self.file.may_stay_open()
     }

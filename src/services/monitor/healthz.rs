@@ -207,6 +207,9 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
     let Some(handle) = running(server) else {
         return Err(unavailable(jetstream_error("JetStream not enabled (10076)")));
     };
+    if handle.has_lost_store() {
+        return Err(unavailable(jetstream_error("JetStream has lost its store directory")));
+    }
     if options.js_enabled_only {
         // The other checks name the asset.
         if handle.needs_restart() {

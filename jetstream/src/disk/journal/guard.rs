@@ -258,6 +258,10 @@ impl DiskFile for GuardedFile {
         self.journal.making_room(self.file.reserve(offset, len))
     }
 
+    fn is_unlinked(&self) -> bool {
+        self.file.is_unlinked()
+    }
+
     fn may_stay_open(&self) -> bool {
         self.file.may_stay_open()
     }

@@ -22,6 +22,8 @@ use crate::util::time::Timestamp;
 const MAX_SKIPS_IN_BLOCK: u64 = 64 << 10;
 /// A clock that is set back by more than this starts a new block.
 const MAX_DISORDER_NANOS: i64 = 1_000_000_000;
+/// How often a store that is written checks that its open file still has a name.
+const LINK_CHECK_NANOS: u64 = 1_000_000_000;
 
 /// What a subject held before a message was stored.
 #[derive(Debug, Clone, Copy, Default)]
@@ -433,6 +435,7 @@ impl FileStore {
             self.settle_purge()?;
             self.record_new_file();
         }
+        self.check_linked()?;
 
         let Some(block) = self.blocks.back_mut() else { return Ok(true) };
         self.cache.record_write(block, self.now);
@@ -455,6 +458,25 @@ impl FileStore {
             block.file.take_if(|file| !file.may_stay_open());
         }
         Ok(true)
+    }
+
+    /// Fails the store if another process has deleted its last block. Writes and syncs of the open
+    /// file would go on succeeding.
+    fn check_linked(&mut self) -> StoreResult<()> {
+        if self.now.abs_diff(self.link_checked_at) < LINK_CHECK_NANOS {
+            return Ok(());
+        }
+        self.link_checked_at = self.now;
+
+        let is_unlinked = |block: &&Block| block.file.as_ref().is_some_and(|it| it.is_unlinked());
+        let Some(block) = self.blocks.back().filter(is_unlinked) else { return Ok(()) };
+        let path = self.paths.block(block.index);
+        // Some file systems count no links, and a purge puts its block in place only at its end.
+        if self.syncs.is_purging() || self.has_file(&path) != Ok(false) {
+            return Ok(());
+        }
+        let error = std::io::Error::other("the file was deleted while in use");
+        Err(self.fail(disk_error("write", &path, &error)))
     }
 
     /// The file of a block that was started on a full disk is about to be made.

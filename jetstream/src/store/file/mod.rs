@@ -271,6 +271,8 @@ pub struct FileStore {
     lost: Lost,
     /// The index of the block of [`Store::unreadable`](crate::store::Store::unreadable).
     unreadable: Option<u32>,
+    /// When a write has last checked that its file still has a name.
+    link_checked_at: i64,
     consumers: u64,
     sources: SourcePositions,
     /// The source positions have changed without a message to show it; the next sync writes them.

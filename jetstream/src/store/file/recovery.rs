@@ -137,6 +137,7 @@ impl FileStore {
             meter: ReadMeter::default(),
             last_position: Default::default(),
             unreadable: None,
+            link_checked_at: 0,
             totals: Totals::default(),
             blocks: Default::default(),
             subjects: Default::default(),

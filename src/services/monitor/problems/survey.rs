@@ -38,6 +38,8 @@ impl Survey {
         let failed = |cause| Finding::new(Kind::StoreFailed, cause);
         if handle.has_stalled_disk() {
             survey.findings.push(failed("Its disk does not answer."));
+        } else if handle.has_lost_store() {
+            survey.findings.push(failed("Its store directory was deleted, moved or replaced."));
         } else if handle.needs_restart() {
             survey.findings.push(failed("It needs a restart after a disk error."));
         }
