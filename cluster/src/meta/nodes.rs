@@ -15,6 +15,8 @@ use std::time::Duration;
 const SILENT: Duration = Duration::from_secs(150);
 /// The report that a server is impaired, cannot write or refills is repeated within this.
 const REPORTED_FOR: Duration = Duration::from_secs(2);
+/// How exactly statistics show their server's clock: they take time to arrive.
+const CLOCK_PRECISION: Duration = Duration::from_millis(500);
 
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
@@ -239,6 +241,16 @@ impl Nodes {
     /// subjects does not show that: a server that has died is online until the next check.
     pub(crate) fn is_online_go_server(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.online && node.is_go && node.jetstream)
+    }
+
+    /// How far the clocks of the servers with JetStream may be apart; zero if they seem in step.
+    /// Those that are offline count, because their time stamps are still in use.
+    pub(crate) fn clock_skew(&self) -> Duration {
+        let origins =
+            || self.nodes.values().filter(|it| it.jetstream).filter_map(|it| it.clock_origin);
+        let spread =
+            origins().max().zip(origins().min()).map(|(max, min)| max.saturating_since(min));
+        spread.filter(|it| *it > CLOCK_PRECISION).map_or(Duration::ZERO, |it| it + CLOCK_PRECISION)
     }
 
     /// Whether a server is online.

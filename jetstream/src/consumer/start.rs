@@ -13,10 +13,13 @@ use crate::store::read_budget::{ALLOWANCE, quickly};
 use crate::stream::LARGE;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
+use std::time::Duration;
 use sublist::subject::subject_has_wildcard;
 
 /// The maximum number of subjects of a stream in which a wildcard is searched within a turn.
 const MAX_SUBJECTS: u64 = 2_048;
+/// The most that a consumer which has lost its state starts before the time of its creation.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
 /// The last message of each subject, as it was when the consumer was made.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,9 +95,11 @@ impl Consumer {
 
     /// The state for a consumer that has lost its own, and has not seen the messages after `seen`.
     /// The policies that start at the stream's end would skip those. `None` if its policy will do.
+    /// `created` may be ahead of the time stamps of messages by `clock_skew`, as far as is known.
     pub(crate) fn state_after_loss(
         config: &ConsumerConfig,
         created: Timestamp,
+        clock_skew: Duration,
         seen: StreamSequence,
         store: &mut dyn Store,
     ) -> StoreResult<Option<ConsumerState>> {
@@ -116,7 +121,11 @@ impl Consumer {
             return Ok(None);
         }
 
-        let missed = store.sequence_from_time(created)?.max(seen.next());
+        // An interest stream would lose what is skipped, so it does not rely on a known skew. What
+        // `last_per_subject` skips is superseded.
+        let may_lose = is_interest && config.deliver_policy != DeliverPolicy::LastPerSubject;
+        let margin = if may_lose { MAX_CLOCK_SKEW } else { clock_skew.min(MAX_CLOCK_SKEW) };
+        let missed = store.sequence_from_time(created.saturating_sub(margin))?.max(seen.next());
         if config.deliver_policy == DeliverPolicy::LastPerSubject {
             let state = ConsumerState { stream_end: missed, ..ConsumerState::default() };
             return Ok((missed <= last).then_some(state));

@@ -260,7 +260,8 @@ impl ConsumerReplica {
             // A replica that has applied nothing since the consumer's creation may still have jobs
             // that an earlier consumer has confirmed.
             let may_repeat_jobs = cx.engine.stream(stream).is_some_and(|it| {
-                it.confirms_removals() && (is_new || it.state().last_time <= entry.created())
+                it.confirms_removals()
+                    && (is_new || it.may_precede(it.state().last_time, entry.created()))
             });
             (is_new && is_strong(stream, cx.engine)) || (may_repeat_jobs && !has_waited)
         };

@@ -187,3 +187,45 @@ fn time_stamps_from_the_future_are_a_problem_until_their_time() {
     cluster.seconds(60);
     assert!(!is_reported(&mut cluster));
 }
+
+/// The clock of the meta leader is 5 s ahead of that of the first server, which leads the stream.
+fn with_meta_leader_ahead(stream: serde_json::Value) -> TestCluster {
+    let mut cluster = TestCluster::new(3);
+    restart_ahead(&mut cluster, 2, 5);
+    cluster.hand_over("", 2);
+    cluster.add_stream(stream);
+    cluster.hand_over("S", 0);
+    cluster
+}
+
+/// The first messages seemed older than the consumer.
+#[test]
+fn a_consumer_in_memory_keeps_its_backlog_under_a_meta_leader_whose_clock_is_ahead() {
+    for (replicas, tag, policy) in [(1, "s0", "new"), (1, "s0", "last"), (3, "C", "new")] {
+        let mut cluster = with_meta_leader_ahead(json!({
+            "num_replicas": replicas, "retention": "interest", "placement": { "tags": [tag] },
+        }));
+        cluster.add_consumer(json!({ "mem_storage": true, "deliver_policy": policy }));
+        cluster.fill(0..2);
+        cluster.seconds(10);
+        cluster.fill(2..4);
+        cluster.restart_all(false);
+        assert_eq!(cluster.content("S"), numbers(0..4), "R{replicas}, {policy}");
+        cluster.leading("S.c");
+        assert_eq!(cluster.consume("c", 4), numbers(0..4), "R{replicas}, {policy}");
+    }
+}
+
+#[test]
+fn a_consumer_that_loses_its_only_replica_starts_earlier_by_the_skew_of_the_clocks() {
+    let mut cluster = with_meta_leader_ahead(json!({}));
+    cluster.fill(0..2);
+    cluster.seconds(10);
+    cluster.add_consumer(json!({ "num_replicas": 1, "deliver_policy": "new" }));
+    cluster.fill(2..4);
+
+    let host = cluster.leader("S.c");
+    cluster.call_ok("CONSUMER.PEER.REMOVE.S.c", json!({ "peer": format!("s{host}") }));
+    cluster.seconds(20);
+    assert_eq!(cluster.consume("c", 9), numbers(2..4));
+}

@@ -346,9 +346,11 @@ impl StreamEntry {
         if let Some(state) = state.clone().filter(|_| leads) {
             store.force_update(state, cx.now)?;
         }
+        let clock_skew = self.stream.replica_status().clock_skew;
         Ok(move |messages: &mut dyn Store| {
             let start = if recovers_backlog {
-                Consumer::state_after_loss(store.config(), created, StreamSequence::ZERO, messages)?
+                let seen = StreamSequence::ZERO;
+                Consumer::state_after_loss(store.config(), created, clock_skew, seen, messages)?
             } else {
                 None
             };
@@ -497,7 +499,7 @@ impl StreamEntry {
         if entry.consumer.config().deliver_policy == DeliverPolicy::LastPerSubject
             && let after = entry.consumer.recorded_position()
             && after > before.next()
-            && self.stream.state().first_time <= entry.created()
+            && self.stream.may_precede(self.stream.state().first_time, entry.created())
         {
             self.stream.request_review(before.next(), after);
         }

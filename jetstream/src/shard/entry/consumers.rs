@@ -210,6 +210,7 @@ impl StreamEntry {
         // No log has the initial state of a replica, so its files must.
         let is_unsaved = is_replica && earlier.is_none() && initial.is_some();
 
+        let clock_skew = self.stream.replica_status().clock_skew;
         let create = move |messages: &mut dyn Store| {
             let own = if is_replica {
                 ConsumerStore::in_memory(&files.name, files.config)
@@ -225,6 +226,7 @@ impl StreamEntry {
                 state = Consumer::state_after_loss(
                     own.config(),
                     created.to_timestamp(),
+                    clock_skew,
                     seen,
                     messages,
                 )?;

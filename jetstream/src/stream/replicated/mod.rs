@@ -32,6 +32,7 @@ use bytes::Bytes;
 use propose::Leader;
 use retention_scan::FinishedJobs;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 pub use propose::QueueLimits;
 pub(super) use propose::Queued;
@@ -174,6 +175,9 @@ pub struct ReplicaStatus {
     pub lacks_space: bool,
     /// What the store does with expired messages.
     pub age_rule: AgeRule,
+    /// How far the servers' clocks are known to differ. The time of a creation comes from the meta
+    /// leader and that of a message from the stream's, so closer times have no known order.
+    pub clock_skew: Duration,
 }
 
 /// The additional state of a replicated stream.
@@ -303,8 +307,15 @@ impl Stream {
             readers: QueueReaders::Unknown,
             lacks_space: false,
             age_rule: AgeRule::Remove,
+            clock_skew: Duration::ZERO,
         };
         self.replica.as_ref().map_or(alone, |replica| replica.replica_status)
+    }
+
+    /// Whether a message that was `stored` then may be older than a consumer that was `created`
+    /// then; see [`ReplicaStatus::clock_skew`].
+    pub fn may_precede(&self, stored: Timestamp, created: Timestamp) -> bool {
+        stored <= created.saturating_add(self.replica_status().clock_skew)
     }
 
     /// Records what the cluster knows about the replica.

@@ -459,6 +459,7 @@ impl StreamReplica {
             readers: self.readers(stream, cx),
             lacks_space,
             age_rule,
+            clock_skew: cx.nodes.clock_skew(),
         };
 
         let before = stream.replica_status();
