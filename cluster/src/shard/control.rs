@@ -8,7 +8,7 @@ use super::assets::{consumer_barrier, migration, restore, watchers};
 use super::meta::broken_routes;
 use super::meta::membership::{IMPAIRED_SUBJECT, REFILLING_SUBJECT, UNWRITABLE_SUBJECT};
 use super::meta::results::Report;
-use super::meta::{directories, evacuation_room, legacy_leaders, move_queue};
+use super::meta::{directories, evacuation_room, legacy_leaders, move_queue, stalling_routes};
 use super::monitor::usage;
 use super::replica::stream_drains;
 use super::{ClusterContext, ClusterState};
@@ -95,6 +95,8 @@ impl ClusterState {
             self.directory_notice(payload, cx);
         } else if subject == broken_routes::SUBJECT {
             self.servers.broken_routes_mut().received(payload, cx);
+        } else if subject == stalling_routes::SUBJECT {
+            self.servers.stalling_routes_mut().received(payload, cx);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
             self.usage.received(source, payload, cx);
         } else if subject.starts_with(consumer_barrier::PREFIX) {
@@ -169,6 +171,7 @@ impl ClusterState {
             REFILLING_SUBJECT.to_owned(),
             UNWRITABLE_SUBJECT.to_owned(),
             broken_routes::SUBJECT.to_owned(),
+            stalling_routes::SUBJECT.to_owned(),
             directories::SUBJECT.to_owned(),
             interest_barrier::subject(cx.own),
             passed_requests::subjects(cx.own),

@@ -53,6 +53,8 @@ pub struct Shared {
     pub(super) refills: Total,
     /// The shards whose writes the disk refuses.
     pub(super) unwritable: Total,
+    /// 1 while a route that keeps stalling impairs this server.
+    pub(super) stalling: Total,
     /// The shards that have carried out the assignments which they got at the start.
     pub(super) started: Total,
     pub(super) write_budget: Arc<WriteBudget>,
@@ -106,6 +108,7 @@ impl Shared {
             catch_ups: total(),
             refills: total(),
             unwritable: total(),
+            stalling: total(),
             started: total(),
             write_budget: Arc::default(),
             forwarded: Forwarded::default(),

@@ -194,6 +194,12 @@ pub trait Host {
         false
     }
 
+    /// Whether connections to a server keep going stale while others to it stay up, so that some
+    /// accounts do not reach it. A driver without links never knows.
+    fn has_stalling_route(&self, _server_id: &str) -> bool {
+        false
+    }
+
     /// Whether the driver has queued so much for a subscriber of `subject` that consumers must not
     /// deliver to it now. A driver without queues never has.
     fn is_backed_up(&self, _account: &str, _subject: &[u8]) -> bool {

@@ -498,8 +498,19 @@ impl LinkState {
         io.arm(TIMER_WATCHDOG, millis(watchdog::INTERVAL));
     }
 
+    /// Records that either side has found the connection stale, if it is a route.
+    pub(super) fn record_stale(&self) {
+        if let Some(route) = self.link.as_ref().filter(|link| link.kind == Kind::Router)
+            && self.server.core().links.record_stale_route(route, self.started)
+        {
+            let name = &route.shown.server_name;
+            log_warn!(self, "Some connections to {name} keep going stale: check the path's MTU");
+        }
+    }
+
     fn close_stale(&mut self, io: &mut Io<'_>) {
         self.server.core().stats.stale_connections.count(self.kind);
+        self.record_stale();
         log_debug!(self, "Stale Client Connection - Closing");
         self.send_error(io, "Stale Connection");
         self.close(io, ClosedState::StaleConnection);

@@ -2,14 +2,17 @@
 
 use crate::core::delivery::Kind;
 use crate::core::peers::link::{HubAccounts, Link};
+use crate::core::peers::route_stalls::RouteStalls;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// The registered links, by id.
 #[derive(Default)]
 pub struct Links {
     in_use: Mutex<BTreeMap<u64, Arc<Link>>>,
+    stalls: Mutex<RouteStalls>,
     /// See [`HubAccounts`].
     pub hub_accounts: HubAccounts,
 }
@@ -22,7 +25,23 @@ impl Links {
 
     /// Removes a closed link.
     pub fn remove(&self, id: u64) {
-        self.in_use.lock().remove(&id);
+        let removed = self.in_use.lock().remove(&id);
+        let Some(route) = removed.filter(|link| link.kind == Kind::Router) else { return };
+        let server_id = &route.shown.server_id;
+        if self.of_kind(Kind::Router).iter().all(|other| other.shown.server_id != *server_id) {
+            self.stalls.lock().forget(server_id);
+        }
+    }
+
+    /// Records that a registered route, which was `opened` then, has gone stale. Returns whether
+    /// that has made [`Links::has_stalling_route`] true.
+    pub(crate) fn record_stale_route(&self, route: &Link, opened: Instant) -> bool {
+        self.stalls.lock().record(&route.shown.server_id, opened, Instant::now())
+    }
+
+    /// Whether connections to a server keep going stale while others to it stay up.
+    pub(crate) fn has_stalling_route(&self, server_id: &str) -> bool {
+        self.stalls.lock().keeps_stalling(server_id, Instant::now())
     }
 
     /// All links of a kind, ordered by id.

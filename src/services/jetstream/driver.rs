@@ -576,6 +576,10 @@ impl Host for Driver<'_> {
         self.subscriptions.disk_times.is_stalled(Instant::now())
     }
 
+    fn has_stalling_route(&self, server_id: &str) -> bool {
+        self.publisher.server().links.has_stalling_route(server_id)
+    }
+
     fn is_turn_over(&self) -> bool {
         self.turn_ends.is_some_and(|end| Instant::now() >= end)
     }

@@ -382,13 +382,13 @@ impl Leadership {
     }
 }
 
-/// Whether this server is impaired because it misses another of its cluster. A stalled disk is left
-/// to RAFT, which compares it with those of the followers.
+/// Whether this server is impaired because it misses another of its cluster, or their route keeps
+/// stalling. A stalled disk is left to RAFT, which compares it with those of the followers.
 fn has_broken_route(cx: &ClusterContext<'_>) -> bool {
     let is_near = |peer| cx.nodes.get(peer).is_none_or(|node| node.cluster == cx.settings.cluster);
     cx.nodes.is_impaired(cx.own)
         && !cx.out.has_stalled_disk()
-        && missed_servers(cx).into_iter().any(is_near)
+        && (cx.shards.shared().stalling.get() > 0 || missed_servers(cx).into_iter().any(is_near))
 }
 
 /// Whether this server has handed a group over whose successor can be elected, but has committed

@@ -8,6 +8,7 @@ use super::directories::DirectoryCheck;
 use super::foreign_cluster::has_only_local_members;
 use super::identity::Names;
 use super::lost_watchers::LostWatchers;
+use super::stalling_routes::StallingRoutes;
 use crate::meta::nodes::{Node, Nodes, peer_id};
 use crate::raft::types::{Index, PeerId};
 use crate::raft::{Raft, Time};
@@ -56,6 +57,7 @@ pub(crate) struct Servers {
     not_extended_file: Hint,
     has_own_group: bool,
     broken_routes: BrokenRoutes,
+    stalling_routes: StallingRoutes,
     lost_watchers: LostWatchers,
 }
 
@@ -142,6 +144,10 @@ impl Servers {
         &mut self.broken_routes
     }
 
+    pub(crate) fn stalling_routes_mut(&mut self) -> &mut StallingRoutes {
+        &mut self.stalling_routes
+    }
+
     pub(crate) fn remember_extension(&mut self, extends: bool, cx: &mut ClusterContext<'_>) {
         let path = cx.logs_dir().join(NOT_EXTENDED_FILE);
         // Without the file the next start waits for its leafnode connection, as the first one did.
@@ -214,6 +220,7 @@ impl Servers {
         }
         self.check_presence(cx);
         self.broken_routes.tick(cx);
+        self.stalling_routes.tick(cx);
         self.lost_watchers.tick(cx);
         self.directories.tick(cx);
 

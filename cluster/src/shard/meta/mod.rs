@@ -22,6 +22,7 @@ pub(crate) mod move_queue;
 pub(crate) mod reconcile;
 pub(crate) mod results;
 pub(crate) mod snapshots;
+pub(crate) mod stalling_routes;
 pub(crate) mod start_time;
 pub(crate) mod state;
 

@@ -116,6 +116,10 @@ impl Router {
         from == to || !(is_cut || self.cut_off.contains(&from) || self.cut_off.contains(&to))
     }
 
+    fn stalls(&self, from: usize, to: usize) -> bool {
+        self.transit.stalls.contains(&(from, to)) || self.transit.stalls.contains(&(to, from))
+    }
+
     /// Who gets a message: all plain subscriptions, and one of each queue group.
     fn receivers(&mut self, sent: &Sent) -> Vec<(usize, To)> {
         self.turn += 1;
@@ -137,6 +141,7 @@ impl Router {
                 || self.dropped.iter().any(is_dropped)
                 || !match_literal(sent.to.as_bytes(), s.subject.as_bytes())
                 || !self.reaches(sent.server, s.server)
+                || (sent.account != SYSTEM && self.stalls(sent.server, s.server))
                 || (is_api && (s.server != sent.server || sent.to.contains("MSG.NEXT")))
                 || (is_own && s.server == sent.server)
             {
@@ -293,6 +298,11 @@ impl Host for Port<'_> {
         let watched = (account.to_owned(), subject.to_owned(), known);
         self.router.watched.insert((self.server, self.shard, id), watched);
         known
+    }
+
+    fn has_stalling_route(&self, server_id: &str) -> bool {
+        let other = server_id.strip_prefix("ID").and_then(|number| number.parse::<usize>().ok());
+        other.is_some_and(|other| self.router.transit.stalls.contains(&(self.server, other)))
     }
 
     fn nearest_clusters(&self) -> Vec<String> {

@@ -37,6 +37,8 @@ pub(crate) struct Transit<M> {
     pub loss: u64,
     /// Pairs of servers without a link, the lower one first.
     pub cuts: BTreeSet<(usize, usize)>,
+    /// Pairs of servers whose link carries only the system account. Only the first notices that.
+    pub stalls: BTreeSet<(usize, usize)>,
     pending: BTreeMap<(Timestamp, u64), (usize, Pending<M>)>,
     last_arrival: BTreeMap<(usize, usize, usize), Timestamp>,
     count: u64,
@@ -52,6 +54,7 @@ impl<M> Default for Transit<M> {
             delays_commands: true,
             loss: 0,
             cuts: BTreeSet::new(),
+            stalls: BTreeSet::new(),
             pending: BTreeMap::new(),
             last_arrival: BTreeMap::new(),
             count: 0,

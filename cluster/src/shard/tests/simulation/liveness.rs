@@ -93,6 +93,16 @@ fn work_goes_on_at_every_server_while_one_route_is_broken() {
 }
 
 #[test]
+fn work_goes_on_at_every_server_while_one_connection_of_a_route_stalls() {
+    run_seeds("LIVENESS_SEEDS", 0..6, |seed, _| {
+        let mut cluster = prepare(seed);
+        cluster.transit().stalls.insert(if seed % 2 == 1 { (0, 2) } else { (2, 0) });
+        cluster.seconds(MAX_PAUSE);
+        assert_progress(&mut cluster);
+    });
+}
+
+#[test]
 fn slow_disks_and_disks_that_all_hang_cause_no_election() {
     for (slow, hung) in [(0..1, 0..0), (0..3, 0..0), (0..0, 0..3)] {
         let mut cluster = prepare(0);
