@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
-/// The report that a server is impaired, cannot write or refills is repeated within this.
+/// The report that a server is impaired, cannot read or write, or refills is repeated within this.
 const REPORTED_FOR: Duration = Duration::from_secs(2);
 /// How exactly statistics show their server's clock: they take time to arrive.
 const CLOCK_PRECISION: Duration = Duration::from_millis(500);
@@ -96,6 +96,9 @@ pub struct Node {
     pub refilling_at: Option<Time>,
     /// When it last reported that its disk refuses writes, if that was a moment ago.
     pub unwritable_at: Option<Time>,
+    /// When it last reported each stream that it cannot read, if that was a moment ago; by the name
+    /// of the stream's group.
+    pub unreadable: BTreeMap<String, Time>,
 }
 
 impl Node {
@@ -128,6 +131,7 @@ impl Node {
             impaired_at: None,
             refilling_at: None,
             unwritable_at: None,
+            unreadable: BTreeMap::new(),
         })
     }
 
@@ -258,8 +262,8 @@ impl Nodes {
         self.get(peer).is_some_and(|node| node.online)
     }
 
-    /// Whether other servers should get new work, because this one's disk hangs or fails reads, or
-    /// it lacks the route to a server that runs.
+    /// Whether other servers should get new work, because this one's disk hangs or fails the reads
+    /// of many streams, or it lacks a sound route to a server that runs.
     pub fn is_impaired(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.impaired_at.is_some())
     }
@@ -279,7 +283,26 @@ impl Nodes {
     /// Whether a server is the last choice for new streams and consumers. Unlike an impaired one, a
     /// server that only cannot write keeps its readers.
     pub(crate) fn is_avoided(&self, peer: PeerId) -> bool {
-        self.is_impaired(peer) || self.get(peer).is_some_and(|node| node.unwritable_at.is_some())
+        self.is_impaired(peer)
+            || self.has_unreadable(peer)
+            || self.get(peer).is_some_and(|node| node.unwritable_at.is_some())
+    }
+
+    /// Whether a server cannot read a block of the stream with this group.
+    pub(crate) fn cannot_read(&self, peer: PeerId, stream: &Group) -> bool {
+        self.get(peer).is_some_and(|node| node.unreadable.contains_key(&stream.name))
+    }
+
+    /// Whether a server cannot read a block of some stream.
+    pub(crate) fn has_unreadable(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| !node.unreadable.is_empty())
+    }
+
+    /// Records a server's report that it cannot read a block of the stream with this group.
+    pub(crate) fn mark_unreadable(&mut self, peer: PeerId, stream: &Group, now: Time) {
+        if let Some(node) = self.nodes.get_mut(&peer) {
+            node.unreadable.insert(stream.name.clone(), now);
+        }
     }
 
     /// Records a report that a server's disk refuses writes.
@@ -347,6 +370,7 @@ impl Nodes {
                 node.impaired_at = known.impaired_at;
                 node.refilling_at = known.refilling_at;
                 node.unwritable_at = known.unwritable_at;
+                node.unreadable.clone_from(&known.unreadable);
                 node.reports = known.reports.saturating_add(1);
                 node.has_left = known.has_left;
                 node.online = !known.has_left;
@@ -394,6 +418,7 @@ impl Nodes {
             node.impaired_at.take_if(|at| *at + REPORTED_FOR <= now);
             node.unwritable_at.take_if(|at| *at + REPORTED_FOR <= now);
             node.refilling_at.take_if(|at| *at + REPORTED_FOR <= now);
+            node.unreadable.retain(|_, at| now < *at + REPORTED_FOR);
         }
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
             node.online = !node.has_left

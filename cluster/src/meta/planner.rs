@@ -186,6 +186,15 @@ impl Planner<'_> {
         peers
     }
 
+    /// As [`Planner::online_first`], for a consumer: the peers that can read its stream come first.
+    fn readers_first(&mut self, stream: &StreamAssignment, peers: &[PeerId]) -> Vec<PeerId> {
+        let mut peers = self.online_first(peers);
+        let nodes = self.choice.nodes;
+        peers
+            .sort_by_key(|peer| (!nodes.is_online(*peer), nodes.cannot_read(*peer, &stream.group)));
+        peers
+    }
+
     /// The group of a new consumer, among the peers of its stream.
     ///
     /// # Errors
@@ -199,7 +208,7 @@ impl Planner<'_> {
         // While the stream changes its peers, the consumer starts where the messages are and
         // follows later.
         let origin = stream.group.desired.as_ref().and_then(|desired| desired.origin.as_ref());
-        let mut peers = self.online_first(&stream.group.peers);
+        let mut peers = self.readers_first(stream, &stream.group.peers);
         let is_new = |peer: &PeerId| {
             stream.is_joining(*peer) || origin.is_some_and(|it| !it.peers.contains(peer))
         };
@@ -447,7 +456,7 @@ impl Planner<'_> {
     ) -> Result<Group, ApiError> {
         let mut peers = group.target(group.peers.len()).to_vec();
         peers.retain(|peer| Some(*peer) != leaving);
-        let mut others = self.online_first(stream.target_peers());
+        let mut others = self.readers_first(stream, stream.target_peers());
         others.retain(|peer| !peers.contains(peer) && Some(*peer) != leaving);
         peers.extend(others.into_iter().take(replicas.saturating_sub(peers.len())));
         if peers.len() < replicas {
@@ -503,7 +512,7 @@ impl Planner<'_> {
             return None;
         }
 
-        let mut peers = self.online_first(hosts);
+        let mut peers = self.readers_first(stream, hosts);
         peers.sort_by_key(|peer| !current.contains(peer));
         peers.truncate(wanted);
         let mut config = old.consumer.config.clone();

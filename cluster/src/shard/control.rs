@@ -5,9 +5,9 @@
 
 use super::api::{consumer, interest_barrier, passed_requests};
 use super::assets::{consumer_barrier, migration, restore, watchers};
-use super::meta::broken_routes;
 use super::meta::membership::{IMPAIRED_SUBJECT, REFILLING_SUBJECT, UNWRITABLE_SUBJECT};
 use super::meta::results::Report;
+use super::meta::{broken_routes, unreadable_replicas};
 use super::meta::{directories, evacuation_room, legacy_leaders, move_queue, stalling_routes};
 use super::monitor::usage;
 use super::replica::stream_drains;
@@ -95,6 +95,8 @@ impl ClusterState {
             self.directory_notice(payload, cx);
         } else if subject == broken_routes::SUBJECT {
             self.servers.broken_routes_mut().received(payload, cx);
+        } else if subject == unreadable_replicas::SUBJECT {
+            unreadable_replicas::received(payload, cx);
         } else if subject == stalling_routes::SUBJECT {
             self.servers.stalling_routes_mut().received(payload, cx);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
@@ -172,6 +174,7 @@ impl ClusterState {
             UNWRITABLE_SUBJECT.to_owned(),
             broken_routes::SUBJECT.to_owned(),
             stalling_routes::SUBJECT.to_owned(),
+            unreadable_replicas::SUBJECT.to_owned(),
             directories::SUBJECT.to_owned(),
             interest_barrier::subject(cx.own),
             passed_requests::subjects(cx.own),
@@ -232,6 +235,8 @@ impl ClusterState {
         } else {
             if cx.nodes.is_impaired(cx.own) {
                 self.watchers.begin(cx);
+            } else if cx.nodes.has_unreadable(cx.own) {
+                self.watchers.begin_unreadable(cx);
             }
             self.owed_credit.forget_idle(cx.time);
             self.hosting.tick_accounts(&mut self.assets, cx);

@@ -290,7 +290,8 @@ impl Leadership {
         let with_successor = |id| {
             let peer = best_successor(id, assets, cx)?;
             let is_current = assets.replicas().catch_up_lag(id, peer).is_none();
-            (is_current && cx.nodes.takes_work(peer)).then_some((id, peer))
+            let suits = cx.nodes.takes_work(peer) && !cannot_read(peer, id, assets, cx);
+            (is_current && suits).then_some((id, peer))
         };
         let transfers: Vec<_> =
             led.into_iter().filter_map(with_successor).take(FIRST_TRANSFERS).collect();
@@ -339,6 +340,7 @@ impl Leadership {
                     && now < replica.last_seen + Time::from_secs(2)
                     && assets.replicas().catch_up_lag(id, replica.peer).is_none();
                 let suits = cx.nodes.takes_work(replica.peer)
+                    && !cannot_read(replica.peer, id, assets, cx)
                     && !strands_workers(replica.peer, id, assets, cx);
                 if is_free && is_current && suits {
                     candidates.push(id);
@@ -448,6 +450,15 @@ fn strands_workers(peer: PeerId, id: GroupId, assets: &Assets, cx: &ClusterConte
     cx.nodes.get(peer).is_some_and(|node| node.is_go) && assets.replicas().consumer(id).is_some()
 }
 
+/// Whether a peer cannot read the stream that a group belongs to.
+fn cannot_read(peer: PeerId, id: GroupId, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
+    cx.nodes.has_unreadable(peer)
+        && assets.registry().get(id).is_some_and(|group| {
+            let stream = cx.meta.assignments().stream(&group.asset.account, &group.asset.stream);
+            stream.is_some_and(|it| cx.nodes.cannot_read(peer, &it.assignment.group))
+        })
+}
+
 /// The member that is best placed to lead a group next.
 pub(super) fn best_successor(
     id: GroupId,
@@ -462,7 +473,7 @@ pub(super) fn best_successor(
     let is_far = |peer| cx.nodes.get(peer).is_none_or(|node| node.cluster != cx.settings.cluster);
     let best = peers.iter().min_by_key(|found| {
         let peer = found.peer;
-        let is_impaired = cx.nodes.is_impaired(peer);
+        let is_impaired = cx.nodes.is_impaired(peer) || cannot_read(peer, id, assets, cx);
         let is_second_choice = found.lag > USUAL_LAG || strands_workers(peer, id, assets, cx);
         (!cx.nodes.is_online(peer), is_far(peer), is_impaired, is_second_choice, found.lag)
     });

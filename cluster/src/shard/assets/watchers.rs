@@ -1,4 +1,4 @@
-//! Moves watchers off a server that is about to stop, or is impaired.
+//! Moves watchers off a server that is about to stop, is impaired, or cannot read their stream.
 //!
 //! A *watcher* is an unreplicated, ephemeral consumer without acknowledgements, such as an ordered
 //! consumer or the watch of a bucket. Its client would notice its loss only by missed heartbeats.
@@ -24,7 +24,7 @@ use jetstream::shard::{AssetId, ConsumerId};
 use jetstream::types::{SequencePair, StreamSequence};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// The subject on which the meta leader takes a [`Move`].
 pub(crate) const SUBJECT: &str = "$SYS.JSC.CONSUMER.ASSIGNMENT.MOVE";
@@ -62,6 +62,8 @@ struct Watcher {
 #[derive(Default)]
 pub(crate) struct LeavingWatchers {
     queue: VecDeque<Watcher>,
+    /// The queue was filled with the watchers of all streams.
+    has_all: bool,
     due: Time,
 }
 
@@ -73,13 +75,33 @@ impl LeavingWatchers {
 
     /// Queues the watchers of this shard, unless they are moving already.
     pub(crate) fn begin(&mut self, cx: &ClusterContext<'_>) {
-        if !self.queue.is_empty() || cx.shards.is_meta_shard() {
+        if self.queue.is_empty() || !self.has_all {
+            self.has_all = true;
+            self.add(|_| true, cx);
+        }
+    }
+
+    /// Queues the watchers of the streams that this server cannot read, unless some are moving.
+    pub(crate) fn begin_unreadable(&mut self, cx: &ClusterContext<'_>) {
+        if self.queue.is_empty() {
+            self.has_all = false;
+            self.add(|stream| cx.nodes.cannot_read(cx.own, stream), cx);
+        }
+    }
+
+    /// Queues the watchers of the streams whose groups are `chosen`.
+    fn add(&mut self, chosen: impl Fn(&Group) -> bool, cx: &ClusterContext<'_>) {
+        if cx.shards.is_meta_shard() {
             return;
         }
-        let all = cx.meta.assignments().all().flat_map(|stream| stream.consumers.values());
+        let queued: BTreeSet<ConsumerId> = self.queue.iter().map(|watcher| watcher.id).collect();
+        let streams = cx.meta.assignments().all().filter(|it| chosen(&it.assignment.group));
+        let all = streams.flat_map(|stream| stream.consumers.values());
         for found in all.filter(|it| is_watcher_on(cx.own, it)) {
             let asset = asset(found.account(), &found.stream, Some(&found.name));
-            if let Some(AssetId::Consumer(id)) = super::local_id(&asset, cx.engine) {
+            if let Some(AssetId::Consumer(id)) = super::local_id(&asset, cx.engine)
+                && !queued.contains(&id)
+            {
                 self.queue.push_back(Watcher { asset, id, since: None, request_due: cx.time });
             }
         }
@@ -170,8 +192,12 @@ pub(crate) fn is_watcher_on(server: PeerId, assignment: &ConsumerAssignment) -> 
 
 /// The peers of a stream that can take a watcher. One that is changing its peers moves its own.
 pub(crate) fn destinations(stream: &Group, from: PeerId, cx: &ClusterContext<'_>) -> Vec<PeerId> {
-    let suits =
-        |peer: &PeerId| *peer != from && cx.nodes.takes_work(*peer) && cx.has_extensions(*peer);
+    let suits = |peer: &PeerId| {
+        *peer != from
+            && cx.nodes.takes_work(*peer)
+            && !cx.nodes.cannot_read(*peer, stream)
+            && cx.has_extensions(*peer)
+    };
     stream.peers.iter().copied().filter(|peer| stream.desired.is_none() && suits(peer)).collect()
 }
 

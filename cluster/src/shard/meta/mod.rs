@@ -25,6 +25,7 @@ pub(crate) mod snapshots;
 pub(crate) mod stalling_routes;
 pub(crate) mod start_time;
 pub(crate) mod state;
+pub(crate) mod unreadable_replicas;
 
 use super::api::request::audit_deletion;
 use super::assets::changes::{ChangeQueue, Origin};

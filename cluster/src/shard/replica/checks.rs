@@ -15,6 +15,7 @@
 //! Invariant: a check or a sweep reaches all its replicas before the next one of its kind begins.
 
 use super::consumers::{BEHIND_FOR, ConsumerReplica};
+use super::streams::read_failure;
 use super::{Replicas, Worklists, stream_drains};
 use crate::raft::types::PeerId;
 use crate::raft::{State, Time};
@@ -148,6 +149,7 @@ impl Replicas {
         }
         cx.shards.shared().refills.set(cx.shard.index, refills);
 
+        read_failure::report(&self.streams, cx);
         self.senders.stop_finished(&self.streams, cx);
         self.scrub.end(&self.streams, cx);
         self.scrub.start(&self.streams, cx);

@@ -50,7 +50,7 @@ use propose::Proposers;
 use pull_requests::NewPulls;
 use reads::Reads;
 use scrub::ScrubCursor;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use stream_drains::StreamDrains;
 use streams::repair::{self, RepairCounts};
@@ -71,6 +71,8 @@ pub(crate) struct Worklists {
     /// Consumers that step down when their proposals are committed.
     draining: BTreeSet<GroupId>,
     stream_drains: StreamDrains,
+    /// Stream replicas that cannot read a block, in the order in which they are reported.
+    unreadable: VecDeque<GroupId>,
     /// Consumers whose snapshots a job decodes, by the mark of the job.
     decoding: BTreeMap<JobId, GroupId>,
     /// Replicas that are catching up, by their inboxes.

@@ -11,7 +11,7 @@
 mod apply;
 pub(super) mod catchup;
 mod power_loss;
-mod read_failure;
+pub(super) mod read_failure;
 pub(crate) mod repair;
 
 use super::checks;

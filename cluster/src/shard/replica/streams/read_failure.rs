@@ -6,10 +6,11 @@
 //!
 //! Invariant: a single failed read moves no leader.
 
-use super::StreamReplica;
+use super::{StreamReplica, StreamReplicas};
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::meta::membership::report_impaired;
+use crate::shard::meta::unreadable_replicas;
 use crate::shard::replica::{checks, stream_drains};
 use jetstream::shard::Level;
 use jetstream::store::Store;
@@ -25,8 +26,8 @@ const LASTING_AFTER: u32 = 3;
 /// hand-over, because the others may be unable to read too, and publishers need a leader.
 const MIN_TENURE: Time = Time::from_secs(1);
 const MAX_TENURE: Time = Time::from_secs(60);
-/// How often the server is reported as impaired, however many of its replicas cannot read.
-const REPORT_INTERVAL: Time = Time::from_millis(250);
+/// The replicas that a shard reports at a time. With more, the whole server counts as impaired.
+const MAX_REPORTED: usize = 16;
 
 /// A failed read, until a retry succeeds.
 pub(super) struct ReadFailure {
@@ -36,6 +37,20 @@ pub(super) struct ReadFailure {
     tenure: Time,
     /// The time of the last election whose leadership it has handed over.
     handed_over: Option<Time>,
+}
+
+/// Tells all servers of the replicas that still cannot read, so that consumers leave them.
+pub(in crate::shard::replica) fn report(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+    let mut groups = std::mem::take(&mut cx.work.unreadable);
+    groups.retain(|id| streams.get(id).is_some_and(StreamReplica::cannot_read));
+    if groups.len() > MAX_REPORTED {
+        report_impaired(cx.own, cx);
+        groups.rotate_left(MAX_REPORTED);
+    }
+    for replica in groups.iter().take(MAX_REPORTED).filter_map(|id| streams.get(id)) {
+        unreadable_replicas::report(&replica.account, &replica.name, cx);
+    }
+    cx.work.unreadable = groups;
 }
 
 impl StreamReplica {
@@ -56,13 +71,8 @@ impl StreamReplica {
             };
             cx.out.log(level, &format!("JetStream stream {} {state}", self.label()));
         }
-
-        // Watchers have no other replica to take over, so they must move and stay away.
-        if self.cannot_read()
-            && let Some(own) = cx.nodes.get(cx.own)
-            && own.impaired_at.is_none_or(|at| at + REPORT_INTERVAL <= cx.time)
-        {
-            report_impaired(cx.own, cx);
+        if self.cannot_read() && !could_not_read {
+            cx.work.unreadable.push_back(self.id);
         }
 
         let elected_at = self.progress.elected_at;

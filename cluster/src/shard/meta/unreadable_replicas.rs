@@ -1,0 +1,164 @@
+//! Keeps a stream's consumers away from a replica that cannot read one of its blocks.
+//!
+//! Its server repeats a report to all. Replicated consumers change their leader and watchers move
+//! by themselves. The meta leader evacuates the other consumers that have no second replica.
+//!
+//! Invariant: a report moves no consumer of another stream, and none without its state.
+
+use super::reconcile::propose_consumer_change;
+use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use crate::meta::planner::Departure;
+use crate::raft::types::PeerId;
+use crate::shard::ClusterContext;
+use crate::shard::assets::watchers::{destinations, is_watcher_on};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+pub(crate) const SUBJECT: &str = "$JSC.UNREADABLE";
+/// The consumers that leave one replica at a time. Each has a RAFT group meanwhile.
+const MAX_EVACUATING: usize = 32;
+
+#[derive(Serialize, Deserialize)]
+struct Report {
+    peer: [u8; 8],
+    account: String,
+    stream: String,
+}
+
+/// Tells all servers, this one too, that it cannot read a stream.
+pub(crate) fn report(account: &str, stream: &str, cx: &mut ClusterContext<'_>) {
+    let report = Report { peer: cx.own.0, account: account.to_owned(), stream: stream.to_owned() };
+    cx.out.send_system(SUBJECT, json!(report).to_string().as_bytes());
+}
+
+/// Takes a report. Only one about an assigned replica counts.
+pub(crate) fn received(payload: &[u8], cx: &mut ClusterContext<'_>) {
+    let Ok(report) = serde_json::from_slice::<Report>(payload) else { return };
+    let peer = PeerId(report.peer);
+    let assigned = cx.meta.assignments().stream(&report.account, &report.stream);
+    let Some(assigned) = assigned.filter(|it| it.assignment.group.has(peer)) else { return };
+    cx.nodes.mark_unreadable(peer, &assigned.assignment.group, cx.time);
+
+    if cx.meta.leads()
+        && let Ok(stream) = cx.meta.planned_stream(&report.account, &report.stream)
+    {
+        evacuate(&stream, peer, cx);
+    }
+}
+
+/// Begins to move the next consumers whose only replica is on `peer`.
+fn evacuate(stream: &StreamAssignment, peer: PeerId, cx: &mut ClusterContext<'_>) {
+    let sound = destinations(&stream.group, peer, cx);
+    let planned = cx.meta.planned().stream(stream.account(), stream.name());
+    let Some(planned) = planned.filter(|_| !sound.is_empty()) else { return };
+
+    let hosted = || planned.consumers.values().filter(|it| it.group.has(peer));
+    let moving = hosted().filter(|it| it.group.desired.is_some()).count();
+    let stranded = hosted().filter(|it| {
+        !it.group.is_replicated() && !is_watcher_on(peer, it) && it.consumer.unsupported().is_none()
+    });
+    let next = stranded.take(MAX_EVACUATING.saturating_sub(moving));
+    let names: Vec<String> = next.map(|it| it.name.clone()).collect();
+
+    for name in names {
+        let Ok(old) = cx.meta.planned_consumer(stream.account(), stream.name(), &name) else {
+            continue;
+        };
+        let group = cx.plan_without_loads(|planner| {
+            planner.replace_consumer_peer(stream, &old, peer, Departure::Evacuate)
+        });
+        // The planner may choose a Go server. The next report tries again.
+        if let Ok(group) = group
+            && group.target(1).iter().all(|it| sound.contains(it))
+        {
+            propose_consumer_change(ConsumerAssignment { group, ..old }, cx);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::operator::payloads;
+    use crate::shard::tests::script::{SECOND, merged, numbers};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::store::Store;
+    use jetstream::types::StreamSequence;
+    use serde_json::{Value, json};
+
+    /// Creates a consumer of `S` with one replica, on the first server.
+    fn add_on_first(cluster: &mut TestCluster, name: &str, config: Value) {
+        let usual =
+            json!({ "name": name, "num_replicas": 1, "inactive_threshold": 3_600 * SECOND });
+        let config = merged(usual, config);
+        for _ in 0..50 {
+            cluster.add_consumer(config.clone());
+            if cluster.leader(&format!("S.{name}")) == 0 {
+                return;
+            }
+            cluster.api(0, &format!("CONSUMER.DELETE.S.{name}"), "");
+        }
+        panic!("{name} is never placed on the first server");
+    }
+
+    /// Makes the block of a stream unreadable on a server, and lets the replica notice that.
+    fn break_block(cluster: &mut TestCluster, server: usize, stream: &str) {
+        cluster.synced_disk(server).deny(format!("/js/A/streams/{stream}/msgs/1.blk"));
+        let read = |store: &mut dyn Store| {
+            assert!(store.scrub(StreamSequence::ZERO).is_err());
+            None
+        };
+        let has_job = cluster.inside(server, stream, |_, cx| {
+            let id = cx.engine.hosted("A", stream).expect("a replica");
+            cx.with_stream(id, |it, cx| it.spawn_job(read, cx))
+        });
+        assert_eq!(has_job, Some(true));
+    }
+
+    /// Only watchers and replicated consumers left. The others stood still.
+    #[test]
+    fn each_kind_of_consumer_with_one_replica_leaves_with_its_state() {
+        let kinds = [
+            ("ephemeral", json!({})),
+            ("durable", json!({ "durable_name": "durable" })),
+            ("memory", json!({ "mem_storage": true })),
+            ("filtered", json!({ "filter_subject": "s.a" })),
+        ];
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..6);
+        for (name, config) in &kinds {
+            add_on_first(&mut cluster, name, config.clone());
+            assert_eq!(cluster.consume(name, 2), numbers(0..2), "{name}");
+        }
+        cluster.seconds(130);
+
+        break_block(&mut cluster, 0, "S");
+        cluster.seconds(30);
+        for (name, _) in kinds {
+            let peers = cluster.peers(&format!("S.{name}"));
+            assert!(peers == [1] || peers == [2], "{name}: {peers:?}\n{}", cluster.log());
+            assert_eq!(cluster.consume(name, 9), numbers(2..6), "{name}");
+        }
+    }
+
+    /// One bad block impaired its whole server, so that no server was left for a watcher.
+    #[test]
+    fn a_bad_block_of_another_stream_neither_bars_a_watcher_nor_moves_it() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_stream(json!({ "name": "T" }));
+        cluster.fill(0..6);
+        cluster.send("T", "", "other");
+        add_on_first(&mut cluster, "w", json!({ "ack_policy": "none" }));
+        cluster.seconds(130);
+
+        break_block(&mut cluster, 0, "T");
+        cluster.seconds(10);
+        assert_eq!(cluster.peers("S.w"), [0]);
+
+        for (server, stream) in [(1, "T"), (2, "T"), (0, "S")] {
+            break_block(&mut cluster, server, stream);
+            cluster.seconds(10);
+        }
+        assert_ne!(cluster.peers("S.w"), [0]);
+        assert_eq!(payloads(&cluster.fetch("w", 9)), numbers(0..6));
+    }
+}
