@@ -232,6 +232,10 @@ pub struct View<'a> {
     pub is_adding: bool,
     /// The log has a snapshot.
     pub has_snapshot: bool,
+    /// The leader has read all of its stream from the disk during this change, and lacks nothing.
+    pub is_verified: bool,
+    /// Whether a server is known to be unable to read a block of the stream.
+    pub cannot_read: &'a dyn Fn(PeerId) -> bool,
     /// The members of the meta group.
     pub servers: &'a [PeerId],
     /// How long ago a server was heard of.
@@ -257,6 +261,8 @@ pub enum MigrationAction {
     Wait(&'static str, String),
     /// Take a snapshot of the state.
     Snapshot,
+    /// Read the leader's copy of the stream, which is about to be the only one.
+    Verify,
     /// Propose this server as a member.
     Add(PeerId),
     /// Propose that this member leaves.
@@ -303,6 +309,11 @@ impl View<'_> {
     /// Whether a member answers. Unlike [`Member::online`], this includes one in lame duck mode.
     fn is_heard(&self, peer: PeerId) -> bool {
         peer == self.own || (self.silence)(peer).is_some_and(|ago| ago < HEARD)
+    }
+
+    /// Whether the leader's copy of a stream may have damage that another member could repair.
+    fn needs_verification(&self) -> bool {
+        matches!(self.kind, Kind::Stream(_)) && self.members.len() > 1 && !self.is_verified
     }
 
     /// Whether this is a stream with a consumer on `peer`, which would be deleted with the replica.
@@ -363,10 +374,16 @@ pub fn next(view: &View<'_>) -> MigrationAction {
     }
 
     if desired.scale_down {
+        // A leader that finds damage hands over, so a sound one makes the choice.
+        if view.replicas == 1 && desired.peers.contains(&view.own) && view.needs_verification() {
+            return MigrationAction::Verify;
+        }
         let mut stays = desired.peers.clone();
         stays.sort_by_key(|peer| match view.member(*peer) {
-            Some(member) => (*peer != view.own, !member.online, member.lag),
-            None => (true, true, u64::MAX),
+            Some(member) => {
+                (!member.online, (view.cannot_read)(*peer), *peer != view.own, member.lag)
+            }
+            None => (true, true, true, u64::MAX),
         });
         stays.truncate(view.replicas);
         return MigrationAction::Ask(Reconcile {
@@ -523,6 +540,18 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Migr
             return MigrationAction::Wait("catchup", text);
         }
 
+        // A single replica that moves was read in full for its copy.
+        let is_copied = view.replicas == 1 && (desired.is_move || newcomer.is_some());
+        if let [only] = stays[..] {
+            if only == view.own && !is_copied && view.needs_verification() {
+                return MigrationAction::Verify;
+            }
+            if (view.cannot_read)(only) {
+                let text = "waiting for the remaining peer to read its messages".to_owned();
+                return MigrationAction::Wait("catchup", text);
+            }
+        }
+
         if unwanted.contains(&view.own) {
             // The lead goes with the replica, so that new servers get their share of leaders.
             let newcomer = newcomer.filter(|peer| view.is_current(*peer));
@@ -593,6 +622,8 @@ mod tests {
                 is_changing: false,
                 is_adding: false,
                 has_snapshot: true,
+                is_verified: true,
+                cannot_read: &|_| false,
                 servers: &[A, B, C, D],
                 silence: &|_| Some(Duration::ZERO),
                 kind: Kind::Stream(&[]),
@@ -684,6 +715,8 @@ mod tests {
                 is_changing: false,
                 is_adding: false,
                 has_snapshot: true,
+                is_verified: true,
+                cannot_read: &|_| false,
                 servers: &[A, B],
                 silence: &|_| Some(Duration::ZERO),
                 kind: Kind::Stream(&[]),
@@ -711,6 +744,8 @@ mod tests {
                 is_changing: false,
                 is_adding: false,
                 has_snapshot: true,
+                is_verified: true,
+                cannot_read: &|_| false,
                 servers: &[A, B, C, D],
                 silence: &|_| Some(Duration::ZERO),
                 kind: Kind::Stream(&[]),
@@ -719,6 +754,47 @@ mod tests {
         assert!(matches!(step(false, 0), MigrationAction::Wait("catchup", _)));
         assert_eq!(step(true, 2), MigrationAction::StepDown(Some(B)));
         assert_eq!(step(true, 0), MigrationAction::StepDown(Some(D)));
+    }
+
+    /// The step of the leader `A`, which has not verified its copy, among current members.
+    fn unverified_step(
+        replicas: usize,
+        desired: Desired,
+        unreadable: &[PeerId],
+    ) -> MigrationAction {
+        let assigned = group(&[A, B, C], Some(Desired { term: 1, ..desired }));
+        let members =
+            [A, B, C].map(|peer| Member { peer, online: true, lag: 0, has_messages: true });
+        next(&View {
+            own: A,
+            term: 1,
+            group: &assigned,
+            replicas,
+            members: &members,
+            is_changing: false,
+            is_adding: false,
+            has_snapshot: true,
+            is_verified: false,
+            cannot_read: &|peer| unreadable.contains(&peer),
+            servers: &[A, B, C],
+            silence: &|_| Some(Duration::ZERO),
+            kind: Kind::Stream(&[]),
+        })
+    }
+
+    #[test]
+    fn no_change_leaves_only_a_copy_that_may_be_damaged() {
+        let all = || desired(&[A, B, C], true);
+        assert_eq!(unverified_step(1, all(), &[]), MigrationAction::Verify);
+        let step = unverified_step(2, all(), &[A]);
+        let MigrationAction::Ask(request) = &step else { panic!("{step:?}") };
+        assert_eq!(request.scale_down_peers, Some(vec![B, C]));
+
+        // Evacuations that find no other server.
+        assert_eq!(unverified_step(3, desired(&[A], false), &[]), MigrationAction::Verify);
+        let to_b = |unreadable: &[PeerId]| unverified_step(3, desired(&[B], false), unreadable);
+        assert_eq!(to_b(&[]), MigrationAction::StepDown(Some(B)));
+        assert!(matches!(to_b(&[B]), MigrationAction::Wait("catchup", _)));
     }
 
     /// The step of the leader `A`, whose stream is assigned to `A` and the silent `B`.
@@ -742,6 +818,8 @@ mod tests {
             is_changing: is_adding,
             is_adding,
             has_snapshot: true,
+            is_verified: true,
+            cannot_read: &|_| false,
             servers: &[A, B],
             silence: &|_| None,
             kind: Kind::Stream(&consumers),

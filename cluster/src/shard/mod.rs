@@ -720,6 +720,9 @@ impl ClusterState {
                         replica.store_failed(&error, cx);
                     }
                 }
+                ShardEvent::Verified(id, outcome) => {
+                    self.assets.migrations_mut().end_verifying(id, outcome, cx.time);
+                }
                 ShardEvent::Saved(id, is_saved) => {
                     self.assets.migrations_mut().end_preparing(id, is_saved, cx.time);
                 }

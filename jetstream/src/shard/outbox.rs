@@ -33,6 +33,8 @@ pub enum ShardEvent {
     /// The consumer with this id could not find its start: see
     /// [`StreamEntry::lead_consumer`](crate::shard::StreamEntry::lead_consumer).
     NotLed(ConsumerId, StoreError),
+    /// A job has read a block of this group's stream, whose other replicas are about to go.
+    Verified(GroupId, StoreResult<Option<Scrubbed>>),
     /// Whether a job has written what an asset needs before it loses this group's log.
     Saved(GroupId, bool),
     /// A job has ended that a change of the assignments of this account's stream waits for.

@@ -10,6 +10,7 @@
 
 use super::registry::{Registry, Replicated};
 use super::scale_down_marker::ScaleDownMarker;
+use super::verification::Verification;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::{self, Asset, Kind, Member, MigrationAction, Reconcile, View};
 use crate::meta::group::{Group, peer_of};
@@ -22,6 +23,8 @@ use crate::shard::replica::streams::StreamReplica;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::responses::MigrationStatus;
 use jetstream::shard::{AssetId, ClientId, GroupId, Incoming, Level, Outgoing, ShardEvent};
+use jetstream::store::Scrubbed;
+use jetstream::store::error::StoreResult;
 use jetstream::util::random::Random;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -47,6 +50,7 @@ struct Migration {
     /// The last step that went to the meta leader, and when.
     requested: Option<(MigrationAction, Time)>,
     preparation: Preparation,
+    verification: Verification,
 }
 
 /// Which peers have the messages of a stream. The stream and its consumers share one inquiry.
@@ -214,7 +218,7 @@ impl Migrations {
             None => peer == cx.own || self.has_confirmed(id, peer, cx.time),
             Some(_) => local.is_none_or(|local| self.can_deliver(peer, &stream, local, cx)),
         };
-        let step = Self::next_step(id, asset, (group, wanted), term, &has_messages, cx);
+        let step = self.next_step(id, asset, (group, wanted), term, &has_messages, cx);
         if step == MigrationAction::Done {
             return false;
         }
@@ -274,6 +278,7 @@ impl Migrations {
     }
 
     fn next_step(
+        &self,
         id: GroupId,
         asset: &Asset,
         (group, replicas): (&Group, usize),
@@ -306,6 +311,15 @@ impl Migrations {
             consumers.extend(all.map(|(name, found)| (name.as_str(), &*found.group.peers)));
         }
 
+        let local = cx.engine.hosted(&asset.account, &asset.stream);
+        let local = local.and_then(|local| cx.engine.stream(local));
+        let is_verified = self
+            .groups
+            .get(&id)
+            .zip(local)
+            .is_some_and(|(it, local)| it.verification.has_passed(local));
+        let cannot_read = |peer: PeerId| cx.nodes.cannot_read(peer, &stream.assignment.group);
+
         let view = View {
             own: cx.own,
             term: term.0,
@@ -315,6 +329,8 @@ impl Migrations {
             is_changing: raft.membership_change_in_progress(),
             is_adding: raft.pending_member().is_some(),
             has_snapshot: raft.log_start().index > Index(0),
+            is_verified,
+            cannot_read: &cannot_read,
             servers: cx.meta_members(),
             silence: &silence,
             kind: match asset.consumer {
@@ -348,6 +364,12 @@ impl Migrations {
             MigrationAction::Snapshot => {
                 replicas.compact(id, cx);
                 ("snapshot", "installing snapshot".to_owned())
+            }
+            MigrationAction::Verify => {
+                if let AssetId::Stream(stream) = group.local {
+                    self.groups.entry(id).or_default().verification.read_next(id, stream, cx);
+                }
+                ("catchup", "verifying the messages of the remaining peer".to_owned())
             }
             MigrationAction::Add(peer) => {
                 cx.with_raft(id, |raft, time, effects| raft.add_peer(peer, time, effects));
@@ -433,6 +455,21 @@ impl Migrations {
             if is_saved {
                 self.check_soon(id, now);
             }
+        }
+    }
+
+    /// Handles the end of a job of a [`Verification`]. The stream then has its store for as long as
+    /// the job had it, up to the next regular check.
+    pub(crate) fn end_verifying(
+        &mut self,
+        id: GroupId,
+        outcome: StoreResult<Option<Scrubbed>>,
+        now: Time,
+    ) {
+        if let Some(since) =
+            self.groups.get_mut(&id).and_then(|it| it.verification.end_read(outcome))
+        {
+            self.schedule(id, now + SOON.max(now.saturating_sub(since)));
         }
     }
 

@@ -18,6 +18,7 @@ pub(crate) mod registry;
 pub(crate) mod replies;
 pub(crate) mod restore;
 pub(crate) mod scale_down_marker;
+mod verification;
 pub(crate) mod watchers;
 
 use super::ClusterContext;

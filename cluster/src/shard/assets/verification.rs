@@ -1,0 +1,122 @@
+//! Reads a replica from its disk before it becomes the only copy of its stream.
+//!
+//! The store keeps what the reads find. So the replica repairs damage, or hands over for a block
+//! that it cannot read, as it would for any reader, while its peers still have their copies.
+//!
+//! Invariant: a replica is verified only while it has no lost message and no unreadable block.
+
+use crate::raft::Time;
+use crate::shard::ClusterContext;
+use jetstream::config::StorageType;
+use jetstream::shard::{GroupId, ShardEvent, StreamId};
+use jetstream::store::error::StoreResult;
+use jetstream::store::{Scrubbed, Store};
+use jetstream::stream::Stream;
+use jetstream::types::StreamSequence;
+
+/// How far a leader has read its replica.
+#[derive(Default)]
+pub(super) struct Verification {
+    /// Where the next block begins.
+    next: StreamSequence,
+    /// The stream's last sequence at the first read. Publishers must not keep the end away.
+    last: Option<StreamSequence>,
+    is_read: bool,
+    /// When the job began that is under way.
+    reading_since: Option<Time>,
+}
+
+impl Verification {
+    /// Whether the stream can do without its other replicas.
+    pub(super) fn has_passed(&self, stream: &Stream) -> bool {
+        let has_blocks =
+            stream.config().storage == StorageType::File && stream.state().messages > 0;
+        (self.is_read || !has_blocks) && !has_known_damage(stream)
+    }
+
+    /// Starts a job that reads the next block, unless the replica is busy or must recover first.
+    pub(super) fn read_next(&mut self, group: GroupId, id: StreamId, cx: &mut ClusterContext<'_>) {
+        let Some(stream) = cx.engine.stream(id) else { return };
+        if self.reading_since.is_some() || has_known_damage(stream) {
+            return;
+        }
+        self.last.get_or_insert(stream.last_sequence());
+
+        let from = self.next;
+        let read =
+            move |store: &mut dyn Store| Some(ShardEvent::Verified(group, store.scrub(from)));
+        if cx.with_stream(id, |it, cx| it.spawn_job(read, cx)) == Some(true) {
+            self.reading_since = Some(cx.time);
+        }
+    }
+
+    /// Takes the outcome of a job. Returns when that began, if it has read its block. The store
+    /// reports an error, and that block is read again.
+    pub(super) fn end_read(&mut self, outcome: StoreResult<Option<Scrubbed>>) -> Option<Time> {
+        let since = self.reading_since.take()?;
+        match outcome.ok()? {
+            Some(block) if Some(block.next) <= self.last => self.next = block.next,
+            _ => self.is_read = true,
+        }
+        Some(since)
+    }
+}
+
+fn has_known_damage(stream: &Stream) -> bool {
+    stream.lost().is_some() || stream.unreadable().is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::repair::{BLOCK, at_rest, damage, payloads};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+    use std::path::Path;
+
+    /// Scales `S` down to one replica, which then has only what is on its disk. Returns its server.
+    fn scale_down(cluster: &mut TestCluster) -> usize {
+        cluster.begin_edit(json!({ "num_replicas": 1 }));
+        cluster.seconds(30);
+        let peers = cluster.peers("S");
+        assert_eq!(peers.len(), 1, "{}", cluster.log());
+        (0..3).for_each(|server| drop(cluster.disk(server).end_outage()));
+        cluster.converge();
+        cluster.stop(peers[0]);
+        cluster.start(peers[0]);
+        cluster.converge();
+        peers[0]
+    }
+
+    /// The leader always stayed, and the sound copies were deleted.
+    #[test]
+    fn a_scale_down_loses_nothing_whichever_replica_has_a_bad_block() {
+        for (bad, is_readable) in [(0, true), (0, false), (1, true), (1, false)] {
+            let mut cluster = at_rest(json!({}));
+            cluster.hand_over("S", 0);
+            let disk = cluster.synced_disk(bad);
+            if is_readable {
+                damage(&cluster, bad, 7);
+            } else {
+                disk.deny(BLOCK);
+            }
+
+            let survivor = scale_down(&mut cluster);
+            assert!(is_readable || survivor != bad, "{}", cluster.log());
+            assert_eq!(cluster.content("S"), payloads(), "{bad}, readable: {is_readable}");
+        }
+    }
+
+    #[test]
+    fn a_scale_down_reads_beyond_the_first_block() {
+        let mut cluster = TestCluster::with_stream(json!({ "max_bytes": 100_000 }));
+        let body = "x".repeat(1_000);
+        assert_eq!(cluster.send_all(&vec![("s.a", "", body.as_str()); 90]).len(), 90);
+        cluster.seconds(130);
+        let leader = cluster.leading("S");
+        let block = Path::new("/js/A/streams/S/msgs/2.blk");
+        assert!(cluster.synced_disk(leader).flip_bit(block, 500, 0));
+
+        scale_down(&mut cluster);
+        assert_eq!(cluster.content("S").len(), 90);
+    }
+}
