@@ -13,8 +13,10 @@ use std::time::Duration;
 
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
-/// The report that a server is impaired, cannot write or refills is repeated within this.
+/// The report that a server is impaired, cannot read or write, or refills is repeated within this.
 const REPORTED_FOR: Duration = Duration::from_secs(2);
+/// How exactly statistics show their server's clock: they take time to arrive.
+const CLOCK_PRECISION: Duration = Duration::from_millis(500);
 
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
@@ -94,6 +96,9 @@ pub struct Node {
     pub refilling_at: Option<Time>,
     /// When it last reported that its disk refuses writes, if that was a moment ago.
     pub unwritable_at: Option<Time>,
+    /// When it last reported each stream that it cannot read, if that was a moment ago; by the name
+    /// of the stream's group.
+    pub unreadable: BTreeMap<String, Time>,
 }
 
 impl Node {
@@ -126,6 +131,7 @@ impl Node {
             impaired_at: None,
             refilling_at: None,
             unwritable_at: None,
+            unreadable: BTreeMap::new(),
         })
     }
 
@@ -241,13 +247,23 @@ impl Nodes {
         self.get(peer).is_some_and(|node| node.online && node.is_go && node.jetstream)
     }
 
+    /// How far the clocks of the servers with JetStream may be apart; zero if they seem in step.
+    /// Those that are offline count, because their time stamps are still in use.
+    pub(crate) fn clock_skew(&self) -> Duration {
+        let origins =
+            || self.nodes.values().filter(|it| it.jetstream).filter_map(|it| it.clock_origin);
+        let spread =
+            origins().max().zip(origins().min()).map(|(max, min)| max.saturating_since(min));
+        spread.filter(|it| *it > CLOCK_PRECISION).map_or(Duration::ZERO, |it| it + CLOCK_PRECISION)
+    }
+
     /// Whether a server is online.
     pub fn is_online(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.online)
     }
 
-    /// Whether other servers should get new work, because this one's disk hangs or fails reads, or
-    /// it lacks the route to a server that runs.
+    /// Whether other servers should get new work, because this one's disk hangs or fails the reads
+    /// of many streams, or it lacks a sound route to a server that runs.
     pub fn is_impaired(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.impaired_at.is_some())
     }
@@ -267,7 +283,26 @@ impl Nodes {
     /// Whether a server is the last choice for new streams and consumers. Unlike an impaired one, a
     /// server that only cannot write keeps its readers.
     pub(crate) fn is_avoided(&self, peer: PeerId) -> bool {
-        self.is_impaired(peer) || self.get(peer).is_some_and(|node| node.unwritable_at.is_some())
+        self.is_impaired(peer)
+            || self.has_unreadable(peer)
+            || self.get(peer).is_some_and(|node| node.unwritable_at.is_some())
+    }
+
+    /// Whether a server cannot read a block of the stream with this group.
+    pub(crate) fn cannot_read(&self, peer: PeerId, stream: &Group) -> bool {
+        self.get(peer).is_some_and(|node| node.unreadable.contains_key(&stream.name))
+    }
+
+    /// Whether a server cannot read a block of some stream.
+    pub(crate) fn has_unreadable(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| !node.unreadable.is_empty())
+    }
+
+    /// Records a server's report that it cannot read a block of the stream with this group.
+    pub(crate) fn mark_unreadable(&mut self, peer: PeerId, stream: &Group, now: Time) {
+        if let Some(node) = self.nodes.get_mut(&peer) {
+            node.unreadable.insert(stream.name.clone(), now);
+        }
     }
 
     /// Records a report that a server's disk refuses writes.
@@ -335,6 +370,7 @@ impl Nodes {
                 node.impaired_at = known.impaired_at;
                 node.refilling_at = known.refilling_at;
                 node.unwritable_at = known.unwritable_at;
+                node.unreadable.clone_from(&known.unreadable);
                 node.reports = known.reports.saturating_add(1);
                 node.has_left = known.has_left;
                 node.online = !known.has_left;
@@ -382,6 +418,7 @@ impl Nodes {
             node.impaired_at.take_if(|at| *at + REPORTED_FOR <= now);
             node.unwritable_at.take_if(|at| *at + REPORTED_FOR <= now);
             node.refilling_at.take_if(|at| *at + REPORTED_FOR <= now);
+            node.unreadable.retain(|_, at| now < *at + REPORTED_FOR);
         }
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
             node.online = !node.has_left

@@ -33,8 +33,8 @@ use nix::errno::Errno;
 pub use job::{DiskJob, JobError};
 pub(crate) use journal::CheckpointNeed;
 pub use journal::{
-    DAMAGED_JOURNAL_DIR, JOURNAL_DIR, Journal, JournaledDisk, MAX_JOB_BYTES, OLD_JOURNAL_DIR,
-    Replayed,
+    DAMAGED_JOURNAL_DIR, JOURNAL_DIR, Journal, JournaledDisk, MAX_JOB_BYTES,
+    MAX_JOURNALED_REFILL_BYTES, OLD_JOURNAL_DIR, Replayed,
 };
 pub use mounts::sync_store_dir;
 pub use name::{FileName, STORE_DIR_NAME, is_file_name, shown_path};
@@ -115,6 +115,12 @@ pub trait DiskFile: Debug + Send + Sync {
     /// not support it.
     fn reserve(&self, _offset: u64, _len: u64) -> io::Result<()> {
         Ok(())
+    }
+
+    /// Whether the file has no name any more, so that its content ends when it is closed. False if
+    /// this disk cannot tell.
+    fn is_unlinked(&self) -> bool {
+        false
     }
 
     /// Whether the file may stay open while idle. False when the process is short of file

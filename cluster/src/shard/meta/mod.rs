@@ -22,8 +22,10 @@ pub(crate) mod move_queue;
 pub(crate) mod reconcile;
 pub(crate) mod results;
 pub(crate) mod snapshots;
+pub(crate) mod stalling_routes;
 pub(crate) mod start_time;
 pub(crate) mod state;
+pub(crate) mod unreadable_replicas;
 
 use super::api::request::audit_deletion;
 use super::assets::changes::{ChangeQueue, Origin};

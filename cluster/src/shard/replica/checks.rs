@@ -15,6 +15,7 @@
 //! Invariant: a check or a sweep reaches all its replicas before the next one of its kind begins.
 
 use super::consumers::{BEHIND_FOR, ConsumerReplica};
+use super::streams::read_failure;
 use super::{Replicas, Worklists, stream_drains};
 use crate::raft::types::PeerId;
 use crate::raft::{State, Time};
@@ -148,6 +149,7 @@ impl Replicas {
         }
         cx.shards.shared().refills.set(cx.shard.index, refills);
 
+        read_failure::report(&self.streams, cx);
         self.senders.stop_finished(&self.streams, cx);
         self.scrub.end(&self.streams, cx);
         self.scrub.start(&self.streams, cx);
@@ -324,6 +326,8 @@ pub(super) fn ready_successor(
     let is_committed = raft.progress().0 == raft.last().index;
     let ready = raft.replicas().into_iter().filter(|replica| replica.lag == 0);
     let mut ready: Vec<PeerId> = ready.map(|replica| replica.peer).collect();
+    // A new peer follows the log before it is added. A step-down for it would name no successor.
+    ready.retain(|peer| raft.members().peers.contains(peer));
     let is_ours = |peer: &PeerId| cx.nodes.get(*peer).is_some_and(|it| it.online && !it.is_go);
     if avoids_go && ready.iter().any(is_ours) {
         ready.retain(is_ours);

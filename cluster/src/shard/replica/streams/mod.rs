@@ -11,7 +11,7 @@
 mod apply;
 pub(super) mod catchup;
 mod power_loss;
-mod read_failure;
+pub(super) mod read_failure;
 pub(crate) mod repair;
 
 use super::checks;
@@ -460,6 +460,7 @@ impl StreamReplica {
             lacks_space,
             has_go_member: cx.groups.go_server_in(self.id).is_some(),
             age_rule,
+            clock_skew: cx.nodes.clock_skew(),
         };
 
         let before = stream.replica_status();
