@@ -608,7 +608,8 @@ impl ClusterState {
 
         if cx.shards.is_meta_shard() {
             self.tick_meta(cx);
-            self.router.tick(cx);
+            let (router, mut handlers) = self.api();
+            router.tick(&mut handlers, cx);
         } else {
             let is_settling = self.is_settling();
             self.assets.replicas_mut().check(is_settling, cx);

@@ -8,6 +8,9 @@
 //! consumer in the client's, over another connection. The reply waits here for that interest, or
 //! the client's first publish would find no responders.
 //!
+//! While a cluster starts, a request may find no route, or no server that knows its asset yet. So
+//! the relay keeps a copy of those that clients send when they reconnect, to be repeated.
+//!
 //! Invariant: a client gets at most one reply to a request, and no account displaces the requests
 //! of another.
 
@@ -33,6 +36,26 @@ const OVERHEAD: usize = 256;
 /// How often the replies that wait for interest are checked.
 const CHECK_INTERVAL: Time = Time::from_millis(1);
 
+/// How often an unanswered request is repeated, and for how long: the timeout of most clients.
+const REPEAT_INTERVAL: Time = Time::from_millis(500);
+const REPEAT_FOR: Time = Time::from_secs(5);
+/// The requests that one turn repeats.
+const MAX_REPEATED: usize = 64;
+
+/// How often a request without a reply is repeated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Repeat {
+    Once,
+    UntilAnswered,
+}
+
+/// The copy of a relayed request.
+struct Repetition {
+    outbound: Incoming,
+    repeat: Repeat,
+    due: Time,
+}
+
 /// A client that waits for a reply.
 struct Waiting {
     account: String,
@@ -42,6 +65,9 @@ struct Waiting {
     /// The stream whose leader it has asked to step down.
     steps_down: Option<String>,
     sent: Time,
+    repetition: Option<Box<Repetition>>,
+    /// What it counts in [`AccountRequests::bytes`].
+    bytes: usize,
 }
 
 /// The numbers of an account's requests, the oldest first, and their memory.
@@ -75,6 +101,8 @@ pub(crate) struct Relay {
     waiting: BTreeMap<RequestId, Waiting>,
     held: BTreeMap<RequestId, Held>,
     next_check: Time,
+    /// The waiting requests that have a [`Repetition`], by when it is due.
+    repetitions: BTreeSet<(Time, RequestId)>,
     accounts: BTreeMap<String, AccountRequests>,
 }
 
@@ -86,6 +114,7 @@ impl Relay {
             waiting: BTreeMap::new(),
             held: BTreeMap::new(),
             next_check: Time::ZERO,
+            repetitions: BTreeSet::new(),
             accounts: BTreeMap::new(),
         }
     }
@@ -112,10 +141,19 @@ impl Relay {
         let reply = Bytes::copy_from_slice(&request.reply);
         let own = self.accounts.entry(account.to_owned()).or_default();
         own.numbers.insert(id);
-        own.bytes += reply.len() + OVERHEAD;
+        let bytes = reply.len() + OVERHEAD;
+        own.bytes += bytes;
         self.waiting.insert(
             id,
-            Waiting { account: account.to_owned(), reply, creates, steps_down, sent: now },
+            Waiting {
+                account: account.to_owned(),
+                reply,
+                creates,
+                steps_down,
+                sent: now,
+                repetition: None,
+                bytes,
+            },
         );
 
         while let Some(own) = self.accounts.get(account).filter(|own| own.bytes > MAX_ACCOUNT_BYTES)
@@ -126,11 +164,60 @@ impl Relay {
         subject.into()
     }
 
+    /// Keeps a copy of a request that has just got its reply subject from [`Relay::expect`]. Half
+    /// of the account's room stays free, so that copies do not displace requests.
+    pub(crate) fn keep_copy(&mut self, outbound: &Incoming, repeat: Repeat) {
+        let Some(id) = self.inbox.request_of(&outbound.reply) else { return };
+        let Some(client) = self.waiting.get_mut(&id) else { return };
+        let Some(own) = self.accounts.get_mut(&client.account) else { return };
+        let parts = [&outbound.subject, &outbound.reply, &outbound.header, &outbound.payload];
+        let bytes = size_of::<Repetition>() + parts.iter().map(|it| it.len()).sum::<usize>();
+        if own.bytes + bytes > MAX_ACCOUNT_BYTES / 2 {
+            return;
+        }
+
+        own.bytes += bytes;
+        client.bytes += bytes;
+        let [subject, reply, header, payload] = parts.map(|it| Bytes::copy_from_slice(&it[..]));
+        let outbound = Incoming { subject, reply, header, payload };
+        let due = client.sent + REPEAT_INTERVAL;
+        client.repetition = Some(Box::new(Repetition { outbound, repeat, due }));
+        self.repetitions.insert((due, id));
+    }
+
+    /// Returns the requests to repeat now. They are postponed unless the cluster `can_reply`.
+    pub(crate) fn take_repetitions(&mut self, can_reply: bool, now: Time) -> Vec<Incoming> {
+        let mut requests = Vec::new();
+        for _ in 0..MAX_REPEATED {
+            let first = self.repetitions.first().copied();
+            let Some((_, id)) = first.filter(|(due, _)| *due <= now) else { break };
+            self.repetitions.pop_first();
+            let Some(client) = self.waiting.get_mut(&id) else { continue };
+            let Some(mut copy) = client.repetition.take() else { continue };
+            if client.sent + REPEAT_FOR <= now {
+                continue;
+            }
+
+            if can_reply {
+                requests.push(copy.outbound.clone());
+            }
+            if !can_reply || copy.repeat == Repeat::UntilAnswered {
+                copy.due = now + REPEAT_INTERVAL;
+                self.repetitions.insert((copy.due, id));
+                client.repetition = Some(copy);
+            }
+        }
+        requests
+    }
+
     fn remove(&mut self, number: RequestId) -> Option<Waiting> {
         let client = self.waiting.remove(&number)?;
+        if let Some(copy) = &client.repetition {
+            self.repetitions.remove(&(copy.due, number));
+        }
         let own = self.accounts.get_mut(&client.account)?;
         own.numbers.remove(&number);
-        own.bytes -= client.reply.len() + OVERHEAD;
+        own.bytes -= client.bytes;
         if own.numbers.is_empty() {
             self.accounts.remove(&client.account);
         }
@@ -168,9 +255,11 @@ impl Relay {
         true
     }
 
-    /// When [`Relay::tick`] must next check the held replies.
+    /// When [`Relay::tick`] must next check the held replies, or a repetition is due.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        (!self.held.is_empty()).then_some(self.next_check)
+        let check = (!self.held.is_empty()).then_some(self.next_check);
+        let repetition = self.repetitions.first().map(|(due, _)| *due);
+        check.into_iter().chain(repetition).min()
     }
 
     /// Forwards held replies whose interest has arrived or whose wait is over, and drops expired
@@ -279,5 +368,26 @@ mod tests {
         (0..70_000).for_each(|_| _ = relay.expect("A", &request, Time::ZERO));
         assert_eq!(relay.waiting.len(), 1 + MAX_ACCOUNT_BYTES / (4_000 + OVERHEAD));
         assert_eq!(relay.waiting.values().next().expect("the oldest").account, "V");
+    }
+
+    #[test]
+    fn repetitions_wait_for_the_cluster_and_are_bounded_in_time_and_bytes() {
+        for (repeat, bytes, expected) in [
+            (Repeat::Once, 0, 1),
+            (Repeat::UntilAnswered, 0, 7),
+            (Repeat::UntilAnswered, MAX_ACCOUNT_BYTES / 2, 0),
+        ] {
+            let mut relay = Relay::new(&Settings::default(), &mut Random::new(1));
+            let payload = Bytes::from(vec![b' '; bytes]);
+            let mut request = Incoming { reply: "r".into(), payload, ..Incoming::default() };
+            request.reply = relay.expect("A", &request, Time::ZERO);
+            relay.keep_copy(&request, repeat);
+
+            let mut repeated = 0;
+            for round in 1..20_u32 {
+                repeated += relay.take_repetitions(round > 2, REPEAT_INTERVAL * round).len();
+            }
+            assert_eq!((repeated, relay.deadline()), (expected, None));
+        }
     }
 }

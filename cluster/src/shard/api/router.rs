@@ -16,7 +16,7 @@ use super::delayed_replies::{DelayedReplies, Until};
 use super::large_requests::LargeRequests;
 use super::lists::{self, Lists};
 use super::passed_requests::{self, is_copy};
-use super::relay::{self, Relay};
+use super::relay::{self, Relay, Repeat};
 use super::remote_consumers::RemoteConsumers;
 use super::request::{PendingRequest, Request, request_info};
 use super::stream::StreamApi;
@@ -51,6 +51,8 @@ use serde_json::Value;
 const REQUEST_WAIT: Time = Time::from_secs(2);
 /// The maximum number of requests that wait; further ones are served at once.
 const MAX_WAITING: usize = 1_024;
+/// For so long after this server's start, others may be starting too.
+const START_PERIOD: Time = Time::from_secs(30);
 
 /// What a request waits for.
 enum Awaited {
@@ -147,6 +149,50 @@ fn is_repeatable(call: &Call<'_>) -> bool {
     is_info(call) || matches!(call, Call::Stream { call: StreamCall::MessageGet, .. })
 }
 
+/// How to repeat a local client's request that a starting cluster may drop; `None` for not at all.
+///
+/// After a reconnect, nats.js asks for its consumer's info, and nats.go replaces an ordered
+/// consumer. Both back off for long if they get no reply.
+fn repeat_at_start(account: &str, request: &Incoming, cx: &ClusterContext<'_>) -> Option<Repeat> {
+    let assignments = cx.meta.assignments();
+    let is_recovering = assignments.is_recovering();
+    if !is_recovering && START_PERIOD <= cx.time {
+        return None;
+    }
+
+    let call = Call::parse(std::str::from_utf8(&request.subject).ok()?)?;
+    if matches!(call, Call::ConsumerCreate { .. }) {
+        // Only once, because each costs an entry in the meta log.
+        return (is_recovering && creates_named_watcher(&request.payload)).then_some(Repeat::Once);
+    }
+    let stream = assignments.stream(account, call.stream());
+    let is_old = stream.is_some_and(|it| cx.started_after(it.assignment.created.to_timestamp()));
+    (is_info(&call) && (is_recovering || is_old)).then_some(Repeat::UntilAnswered)
+}
+
+/// Whether the body asks for an ephemeral consumer with a name and without acknowledgements. A
+/// second request finds it, and one that comes after its deletion leaves nothing that lasts.
+fn creates_named_watcher(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Body {
+        config: Config,
+    }
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct Config {
+        name: String,
+        durable_name: String,
+        ack_policy: String,
+        direct: bool,
+    }
+
+    let Ok(Body { config }) = serde_json::from_slice::<Body>(body) else { return false };
+    !config.name.is_empty()
+        && config.durable_name.is_empty()
+        && config.ack_policy == "none"
+        && !config.direct
+}
+
 /// Whether the leader of an asset may serve a request that is not repeatable.
 fn admit_once(
     asset: &Asset,
@@ -226,10 +272,17 @@ impl Router {
         [self.relay.deadline(), self.lists.deadline()].into_iter().flatten().min()
     }
 
-    /// Ends the lists and the relayed requests that have waited long enough.
-    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    /// Ends the lists, and ends or repeats the relayed requests, that have waited long enough.
+    pub(crate) fn tick(&mut self, to: &mut Handlers<'_>, cx: &mut ClusterContext<'_>) {
         self.lists.tick(cx);
         self.relay.tick(cx);
+
+        let can_reply = cx.meta.leader().is_some() && !cx.meta.assignments().is_recovering();
+        for outbound in self.relay.take_repetitions(can_reply, cx.time) {
+            let Some(info) = request_info(&outbound) else { continue };
+            relay::publish(&cx.settings.system_account, &outbound, cx.out);
+            self.serve(&outbound, info, true, to, cx);
+        }
     }
 
     /// Goes on with a request to balance the cluster, if there is one.
@@ -340,6 +393,9 @@ impl Router {
             return request.refuse(&call, error, cx);
         }
 
+        if let Some(repeat) = repeat_at_start(account, &outbound, cx) {
+            self.relay.keep_copy(&outbound, repeat);
+        }
         relay::publish(&cx.settings.system_account, &outbound, cx.out);
         self.serve(&outbound, info, true, to, cx);
     }
@@ -1086,6 +1142,40 @@ mod tests {
                 let is_true = |code: &Option<u64>| matches!(code, Some(0 | 10014 | 10059));
                 assert!(codes.iter().all(is_true), "{info}, {replicas}: {codes:?}");
                 assert_eq!(codes.last(), Some(&Some(0)));
+            }
+        }
+    }
+
+    /// They got no reply, after which nats.js slept for half a minute.
+    #[test]
+    fn the_requests_of_a_reconnect_get_one_reply_each_while_a_whole_cluster_starts() {
+        for replicas in [1, 3] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({ "num_replicas": replicas }));
+            cluster.seconds(2);
+            (0..3).for_each(|server| cluster.kill(server, false));
+            cluster.start(0);
+
+            let config = json!({ "name": "w", "ack_policy": "none", "num_replicas": 1 });
+            let watcher = json!({ "stream_name": "S", "config": config }).to_string();
+            let requests = [
+                ("CONSUMER.INFO.S.c", "", vec![0_u64]),
+                ("STREAM.INFO.S", "", vec![0]),
+                ("CONSUMER.INFO.S.other", "", vec![10014]),
+                ("CONSUMER.CREATE.S.w", watcher.as_str(), vec![0]),
+                ("CONSUMER.DELETE.S.c", "", vec![]),
+            ];
+            let inboxes = requests.map(|(call, body, expected)| {
+                cluster.publish(0, &format!("$JS.API.{call}"), call, "", body);
+                (call, cluster.subscribe(0, call), expected)
+            });
+            cluster.deliver_queued();
+            (1..3).for_each(|server| cluster.start(server));
+            cluster.seconds(12);
+
+            for (call, inbox, expected) in inboxes {
+                let codes: Vec<_> = cluster.take_json(inbox).iter().map(error_code).collect();
+                assert_eq!(codes, expected, "R{replicas} {call}");
             }
         }
     }
