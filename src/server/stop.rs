@@ -29,6 +29,9 @@ impl Server {
         }
         self.close_mqtt_clients();
         self.hand_over_leadership();
+        if let Some(jetstream) = self.services().jetstream() {
+            jetstream.drain_pulls();
+        }
         if self.core().client_count() > 0 && self.receives_for_cluster() {
             // The other clusters dial another server while the clients are still here.
             self.connections().reactors.notify_all(|| ReactorMessage::CloseInboundGateways);

@@ -237,6 +237,20 @@ impl ServerShard {
         })
     }
 
+    /// Withdraws the unreplicated consumers' interest in pull requests from the other servers. Only
+    /// for a server that stops: in lame duck mode these consumers go on.
+    pub fn retract_pulls(&mut self, now: Timestamp, out: &mut dyn Host) {
+        if let Some((_, mut cx)) = self.split(now, out) {
+            replica::stream_drains::retract_pulls(&mut cx);
+        }
+    }
+
+    /// Whether pull requests from before [`ServerShard::retract_pulls`] may still arrive.
+    pub fn awaits_pulls(&self) -> bool {
+        let cluster = self.cluster.as_deref();
+        cluster.is_some_and(|it| replica::stream_drains::awaits_pulls(&it.services.work))
+    }
+
     /// Sets whether this server extends its hub's domain, as a leafnode connection of the system
     /// account has shown. For the meta shard.
     pub fn set_extends_domain(&mut self, extends: bool, now: Timestamp, out: &mut dyn Host) {

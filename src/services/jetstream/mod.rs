@@ -284,9 +284,24 @@ impl Handle {
         }
         let any = |shards: Option<Vec<bool>>| shards.is_some_and(|it| it.contains(&true));
         while any(self.call_all(|member, now, out| member.enter_lame_duck(now, out))) {}
+        self.wait_while(ServerShard::is_handing_over);
+    }
 
+    /// In a cluster, has the other servers keep the pull requests for the consumers that stop with
+    /// this one. Returns when those in transit have arrived, so that the stop can end them.
+    pub fn drain_pulls(&self) {
+        if self.settings.clustered.is_some()
+            && self.call_all(|member, now, out| member.retract_pulls(now, out)).is_some()
+        {
+            self.wait_while(|member, _| member.awaits_pulls());
+        }
+    }
+
+    /// Waits while any shard `is_busy`, for [`MAX_HAND_OVER`] at most.
+    fn wait_while(&self, is_busy: fn(&ServerShard, Timestamp) -> bool) {
         let deadline = Instant::now() + MAX_HAND_OVER;
-        while any(self.call_all(|member, now, _| member.is_handing_over(now)))
+        while let Some(shards) = self.call_all(move |member, now, _| is_busy(member, now))
+            && shards.contains(&true)
             && Instant::now() < deadline
         {
             std::thread::sleep(HAND_OVER_CHECK);

@@ -20,7 +20,7 @@ use crate::shard::control::asset;
 use crate::shard::meta::membership::is_missing;
 use bytes::Bytes;
 use jetstream::consumer::{OpenPull, Unserved, Wanted};
-use jetstream::shard::{AssetId, ClientId, ConsumerEntry};
+use jetstream::shard::{AssetId, ClientId, ConsumerEntry, ConsumerId};
 use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -118,11 +118,8 @@ impl ParkedPulls {
     /// Leaves the parked requests to another server, with those of the consumers that stop with
     /// this one.
     pub(super) fn stop(&mut self, cx: &mut ClusterContext<'_>) {
-        let all = cx.meta.assignments().all().flat_map(|stream| stream.consumers.values());
-        for found in all.filter(|it| !it.group.is_replicated() && it.group.has(cx.own)) {
-            let consumer = asset(found.account(), &found.stream, Some(&found.name));
-            let id = super::local_id(&consumer, cx.engine).and_then(AssetId::consumer);
-            let entry = id.and_then(|id| cx.engine.consumer(id));
+        for (consumer, id) in unreplicated_pull_consumers(cx) {
+            let entry = cx.engine.consumer(id);
             for pull in entry.map(ConsumerEntry::unfinished_requests).into_iter().flatten() {
                 let Some(left) = pull.wanted else { continue };
                 // `409 Server Shutdown` tells a client within reach what was left.
@@ -183,6 +180,21 @@ impl Parked {
         };
         request.forward(Time::ZERO, |it| _ = cx.out.send(&consumer.account, ClientId::API, it));
     }
+}
+
+/// The pull consumers of this shard that no other server has a replica of.
+pub(crate) fn unreplicated_pull_consumers(cx: &ClusterContext<'_>) -> Vec<(Asset, ConsumerId)> {
+    let mut hosted = Vec::new();
+    let all = cx.meta.assignments().all().flat_map(|stream| stream.consumers.values());
+    for found in all.filter(|it| !it.group.is_replicated() && it.group.has(cx.own)) {
+        let consumer = asset(found.account(), &found.stream, Some(&found.name));
+        if !found.consumer.config.is_push()
+            && let Some(id) = super::local_id(&consumer, cx.engine).and_then(AssetId::consumer)
+        {
+            hosted.push((consumer, id));
+        }
+    }
+    hosted
 }
 
 /// A server that can take over the parked requests, if possible in this cluster.
@@ -288,6 +300,39 @@ mod tests {
         cluster.start(host);
         cluster.seconds(12);
         assert_eq!(statuses(&mut cluster, inbox), ENDED);
+    }
+
+    /// A pull that was in transit at the stop got no status.
+    #[test]
+    fn a_pull_at_any_step_of_a_planned_stop_is_ended_when_the_server_is_back() {
+        for (is_late, first) in [(false, "409 Server Shutdown"), (true, "503")] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({ "num_replicas": 1 }));
+            let host = cluster.leader("S.c");
+            cluster.drain(host);
+            let send_pull = |cluster: &mut TestCluster| {
+                let body =
+                    json!({ "batch": 1, "expires": 600 * SECOND, "idle_heartbeat": 300 * SECOND });
+                let inbox = cluster.pull_at((host + 1) % 3, "c", "worker", body);
+                cluster.transit().delay = Time::from_millis(10);
+                cluster.deliver_queued();
+                cluster.transit().delay = Time::ZERO;
+                inbox
+            };
+
+            let early = (!is_late).then(|| send_pull(&mut cluster));
+            cluster.drive_all(host, |shard, now, out| shard.retract_pulls(now, out));
+            cluster.run_until(|it| !it.shards(host).iter().any(|shard| shard.awaits_pulls()));
+            let inbox = early.unwrap_or_else(|| send_pull(&mut cluster));
+            cluster.stop(host);
+            cluster.seconds(8);
+            assert_eq!(statuses(&mut cluster, inbox), [first]);
+
+            cluster.profiles[host].id_suffix = "b";
+            cluster.start(host);
+            cluster.seconds(12);
+            assert_eq!(statuses(&mut cluster, inbox), ENDED, "late: {is_late}");
+        }
     }
 
     /// Nobody else knew of it, so its client waited for missed heartbeats.

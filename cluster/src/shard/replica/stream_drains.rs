@@ -12,14 +12,19 @@
 //! $JSC.DRAIN.<own peer id>.<shard>.<peer id of the server>.<number of the probe>
 //! ```
 //!
+//! A server that stops does the same for the pull requests of its unreplicated consumers. Later
+//! ones stay on their clients' servers, which park them.
+//!
 //! Invariant: a stream that has retracted its subjects stops leading, or subscribes anew.
 
+use super::Worklists;
 use super::streams::{StreamReplica, StreamReplicas};
 use crate::meta::group::peer_of;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::api::interest_barrier;
+use crate::shard::assets::parked_pulls::unreplicated_pull_consumers;
 use jetstream::shard::{GroupId, Target};
 use jetstream::stream::Stream;
 use std::collections::BTreeMap;
@@ -41,6 +46,24 @@ struct Drain {
     phase: Phase,
 }
 
+impl Drain {
+    /// Goes on to the next phase if that is due. All probes before `unanswered` have their replies.
+    /// Returns whether the wait for messages in transit has just ended.
+    fn advance(&mut self, unanswered: u64, now: Time) -> bool {
+        match self.phase {
+            Phase::Probing(number) if number < unanswered || self.since + MAX_PROBE_WAIT <= now => {
+                self.phase = Phase::Listening(now + TRANSIT);
+                false
+            }
+            Phase::Listening(until) if until <= now => {
+                self.phase = Phase::Unsubscribed;
+                true
+            }
+            Phase::Probing(_) | Phase::Listening(_) | Phase::Unsubscribed => false,
+        }
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// The leader waits for the replies to the probe with this number, or to a later one.
@@ -55,6 +78,8 @@ enum Phase {
 #[derive(Default)]
 pub(super) struct StreamDrains {
     by_group: BTreeMap<GroupId, Drain>,
+    /// The wait for the pull requests in transit to a server that stops.
+    pulls: Option<Drain>,
     due: Time,
     /// The number of the next probe. The streams that begin within one step share it.
     next_probe: u64,
@@ -63,9 +88,9 @@ pub(super) struct StreamDrains {
 }
 
 impl StreamDrains {
-    /// When [`tick`] has something to do; `None` if no stream drains.
+    /// When [`tick`] has something to do; `None` if nothing drains.
     pub(super) fn deadline(&self) -> Option<Time> {
-        (!self.by_group.is_empty()).then_some(self.due)
+        (!self.by_group.is_empty() || self.pulls.is_some()).then_some(self.due)
     }
 
     /// Forgets a stream that has stopped leading.
@@ -93,6 +118,25 @@ pub(super) fn begin(
     cx.work.stream_drains.by_group.entry(id).or_insert(drain);
 }
 
+/// Has the other servers send no more pull requests to the consumers that stop with this one.
+/// Acknowledgements go on, because nobody would keep them until it is back.
+pub(crate) fn retract_pulls(cx: &mut ClusterContext<'_>) {
+    let consumers = unreplicated_pull_consumers(cx);
+    if consumers.is_empty() {
+        return;
+    }
+    for (_, id) in consumers {
+        cx.out.retract(Target::Next(id));
+    }
+    let phase = Phase::Probing(cx.work.stream_drains.next_probe);
+    cx.work.stream_drains.pulls = Some(Drain { successor: None, since: cx.time, phase });
+}
+
+/// Whether pull requests from before [`retract_pulls`] may still arrive.
+pub(crate) fn awaits_pulls(work: &Worklists) -> bool {
+    work.stream_drains.pulls.is_some()
+}
+
 /// Takes the next step of each hand-over.
 pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
     let drains = &mut cx.work.stream_drains;
@@ -100,12 +144,18 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         return;
     }
     drains.due = cx.time + INTERVAL;
-    if drains.by_group.values().any(|drain| drain.phase == Phase::Probing(drains.next_probe)) {
+    let unsent = Phase::Probing(drains.next_probe);
+    if drains.by_group.values().chain(&drains.pulls).any(|drain| drain.phase == unsent) {
         probe(cx);
     }
 
-    let drains = &cx.work.stream_drains;
+    let now = cx.time;
+    let drains = &mut cx.work.stream_drains;
     let unanswered = drains.unanswered_from.values().copied().min().unwrap_or(drains.next_probe);
+    if drains.pulls.as_mut().is_some_and(|drain| drain.advance(unanswered, now)) {
+        drains.pulls = None;
+    }
+
     let replicas: Vec<_> = drains.by_group.keys().filter_map(|id| streams.get(id)).collect();
     for replica in replicas {
         let Some(drain) = cx.work.stream_drains.by_group.get_mut(&replica.id()) else { continue };
@@ -113,16 +163,10 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let age = cx.time.saturating_sub(drain.since);
         let is_empty = cx.engine.can_apply(stream)
             && cx.engine.stream(stream).is_none_or(|it| it.queued_bytes() == 0);
-        match drain.phase {
-            Phase::Probing(number) if number < unanswered || MAX_PROBE_WAIT <= age => {
-                drain.phase = Phase::Listening(cx.time + TRANSIT);
-            }
-            Phase::Listening(until) if until <= cx.time => {
-                drain.phase = Phase::Unsubscribed;
-                cx.with_stream(stream, |it, cx| it.take_publishes(false, cx));
-            }
-            Phase::Unsubscribed if is_empty || MAX_DRAIN <= age => end(replica, cx),
-            Phase::Probing(_) | Phase::Listening(_) | Phase::Unsubscribed => {}
+        if drain.advance(unanswered, now) {
+            cx.with_stream(stream, |it, cx| it.take_publishes(false, cx));
+        } else if drain.phase == Phase::Unsubscribed && (is_empty || MAX_DRAIN <= age) {
+            end(replica, cx);
         }
     }
 }

@@ -94,6 +94,8 @@ struct Router {
     subscriptions: Vec<Subscription>,
     /// The shards that get what finds no consumer, by server and the consumer's address.
     fallbacks: BTreeMap<(usize, String), usize>,
+    /// The subscriptions that only their own server knows of, with that server and their shard.
+    retracted: Vec<(usize, usize, Target)>,
     queue: VecDeque<Sent>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
     /// Where consumers deliver, and whether they know of somebody there.
@@ -118,6 +120,14 @@ impl Router {
         from == to || !(is_cut || self.cut_off.contains(&from) || self.cut_off.contains(&to))
     }
 
+    /// Whether the server `from` sends messages to a subscription.
+    fn knows(&self, from: usize, s: &Subscription) -> bool {
+        let is_retracted = |&(server, shard, target): &(usize, usize, Target)| {
+            server == s.server && server != from && s.to.is(shard, target)
+        };
+        self.reaches(from, s.server) && !self.retracted.iter().any(is_retracted)
+    }
+
     /// Who gets a message: all plain subscriptions, and one of each queue group.
     fn receivers(&mut self, sent: &Sent) -> Vec<(usize, To)> {
         self.turn += 1;
@@ -138,7 +148,7 @@ impl Router {
             if s.account != sent.account
                 || self.dropped.iter().any(is_dropped)
                 || !match_literal(sent.to.as_bytes(), s.subject.as_bytes())
-                || !self.reaches(sent.server, s.server)
+                || !self.knows(sent.server, s)
                 || (is_api && (s.server != sent.server || sent.to.contains("MSG.NEXT")))
                 || (is_own && s.server == sent.server)
             {
@@ -233,7 +243,7 @@ impl Host for Port<'_> {
         self.router.subscriptions.iter().any(|s| {
             s.may_match(&subject_text)
                 && s.account == account
-                && self.router.reaches(self.server, s.server)
+                && self.router.knows(self.server, s)
                 && match_literal(subject, s.subject.as_bytes())
         })
     }
@@ -242,7 +252,7 @@ impl Host for Port<'_> {
         self.router.subscriptions.iter().any(|s| {
             s.subject.as_bytes() == subject
                 && s.account == account
-                && self.router.reaches(self.server, s.server)
+                && self.router.knows(self.server, s)
         })
     }
 
@@ -284,6 +294,13 @@ impl Host for Port<'_> {
                 || s.subject != subject
                 || !s.to.is(shard, target)
         });
+    }
+
+    /// Only for pull requests, whose retraction lasts until the server has stopped.
+    fn retract(&mut self, target: Target) {
+        if matches!(target, Target::Next(_)) {
+            self.router.retracted.push((self.server, self.shard, target));
+        }
     }
 
     fn unsubscribe_all(&mut self, target: Target) {
@@ -535,6 +552,7 @@ impl TestCluster {
         self.router.transit.take_all(server);
         self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
         self.router.fallbacks.retain(|(other, _), _| *other != server);
+        self.router.retracted.retain(|(other, ..)| *other != server);
         self.router.watched.retain(|(other, ..), _| *other != server);
         if power {
             self.disks[server].power_loss();
