@@ -241,6 +241,21 @@ fn a_leafnode_exchanges_interest_and_messages_and_gets_none_of_its_own_back() {
     assert_eq!(rig.ask(leaf, ""), "LMSG a 4\r\ndown\r\n");
 }
 
+/// Between the end of JetStream and that of the link, such a pull got no reply.
+#[test]
+fn a_hub_that_stops_ends_the_pulls_that_a_leafnode_still_sends() {
+    let mut rig = Rig::new("leafnodes { port: 1 }");
+    let hello = "CONNECT {\"name\":\"edge\",\"headers\":true}\r\nLS+ work\r\n";
+    let leaf = rig.connect(Listener::Leaf, hello);
+    let body = r#"{"batch":3,"expires":2000000000,"idle_heartbeat":1000000000}"#;
+    let pull = format!("LMSG $JS.hub.API.CONSUMER.MSG.NEXT.S.c work {}\r\n{body}\r\n", body.len());
+    assert!(!rig.ask(leaf, &pull).contains("NATS/1.0"));
+
+    assert!(rig.server.core().lifetime.begin_shutdown());
+    let output = rig.ask(leaf, &pull);
+    assert!(output.contains("409 Server Shutdown\r\nNats-Pending-Messages: 3\r\n"), "{output}");
+}
+
 /// Who gets a message, and how it is written for each.
 mod delivery {
     use super::*;

@@ -658,8 +658,11 @@ impl Fanout {
         if !links.is_empty() {
             any |= self.forward(stager, account, origin, message, &mut links, &mut *share);
         }
-        if message.routed_by().starts_with(b"$JS.A") {
+        if message.routed_by().starts_with(b"$JS.") {
             any |= self.serve_fallback(stager, account, (matched, any), origin, message, share);
+            if !any || account.has_hub_pulls() {
+                self.follow_leafnode_pull(stager, account, any, origin, message);
+            }
         }
         Delivered { any }
     }

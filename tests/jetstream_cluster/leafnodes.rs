@@ -288,6 +288,46 @@ fn copies_in_both_directions_resume_after_the_connection_was_down() {
     }
 }
 
+/// Workers waited for missed heartbeats: neither of the first statuses makes them pull again.
+#[test]
+fn a_leafnode_ends_the_pulls_that_its_hub_has_missed_or_forgotten() {
+    run_cases(&[("cut", false), ("restart", true)], 2, |&restarts| {
+        let port = Port::reserve();
+        let link = Proxy::to(port.address);
+        let mut hub = single_leaf("H", Some("domain: hub"), ACCOUNTS, listening(&port));
+        let direct = remotes(&port, &[("a", "A")], "");
+        let remote = if restarts { direct } else { through(&direct, &port, &link) };
+        let leaf = single_leaf("L", None, ACCOUNTS, remote);
+        let mut worker = leaf.client(0).in_domain("hub");
+        worker.subscribe("work");
+        worker.create_stream(json!({ "name": "S" }));
+        worker.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+        let next = worker.api_subject("CONSUMER.MSG.NEXT.S.c");
+        let pull = br#"{"batch":3,"expires":600000000000,"idle_heartbeat":300000000000}"#;
+
+        if restarts {
+            worker.send(&next, "work", &[], pull);
+            worker.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 1 }));
+            hub.stop(0);
+            assert!(worker.next_message().header.contains("409 Server Shutdown"));
+            hub.launch(0);
+        } else {
+            link.cut();
+            leaf.wait_for_monitor(0, "/leafz", json!({ "leafnodes": 0 }));
+            worker.send(&next, "work", &[], pull);
+            assert_eq!(worker.next_message().status(), Some(503));
+            link.heal();
+        }
+
+        let ended = worker.next_message();
+        assert!(ended.header.contains("409 Leadership Change"), "{ended:?}");
+        assert_eq!(ended.value("Nats-Pending-Messages"), if restarts { "0" } else { "3" });
+        assert_eq!(worker.next_message().status(), Some(408));
+        hub.client(0).publish("S", "job");
+        assert_eq!(worker.fetch("S", "c").text(), "job");
+    });
+}
+
 #[test]
 fn sources_resume_when_the_server_between_two_domains_is_back() {
     run_cases(&[("with_jetstream", Some("domain: relay")), ("without", None)], 2, |jetstream| {

@@ -60,8 +60,7 @@ impl Pull {
         if let Some(more) = request.wanted
             && let Some(wanted) = self.lost_counts(&request.reply, now)
         {
-            wanted.messages = wanted.messages.saturating_add(more.messages);
-            wanted.bytes = wanted.bytes.saturating_add(more.bytes);
+            wanted.include(more);
         }
     }
 

@@ -132,6 +132,14 @@ pub fn next_subscription(stream: &str, consumer: &str) -> String {
     format!("{NEXT_PREFIX}{stream}.{consumer}")
 }
 
+/// Whether this is the subject of a pull request, with or without a domain.
+pub fn is_pull(subject: &[u8]) -> bool {
+    const CALL: &[u8] = b"API.CONSUMER.MSG.NEXT.";
+    let Some(rest) = subject.strip_prefix(b"$JS.") else { return false };
+    rest.starts_with(CALL)
+        || rest.splitn(2, |byte| *byte == b'.').nth(1).is_some_and(|it| it.starts_with(CALL))
+}
+
 /// A subscription that shows other servers that a consumer has a leader.
 pub fn leader_subscription(stream: &str, consumer: &str, config: &ConsumerConfig) -> String {
     if config.answers_pulls() {

@@ -23,6 +23,25 @@ pub struct Wanted {
     pub bytes: i64,
 }
 
+impl Wanted {
+    /// What the body of a pull request asks for, if it is valid and has heartbeats.
+    pub fn of_counted_pull(body: &[u8]) -> Option<Wanted> {
+        let request = PullRequest::parse(body).ok()?;
+        (!request.heartbeat.is_zero()).then(|| request.wanted())
+    }
+
+    /// Adds what is left of another request.
+    pub fn include(&mut self, more: Wanted) {
+        self.messages = self.messages.saturating_add(more.messages);
+        self.bytes = self.bytes.saturating_add(more.bytes);
+    }
+
+    /// The header that ends the requests because their server stops.
+    pub fn shutdown_status(self) -> String {
+        counts("409 Server Shutdown", self.messages, self.bytes)
+    }
+}
+
 /// What it takes to end the pull requests with one reply subject after their leader is gone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenPull {
@@ -44,9 +63,7 @@ impl OpenPull {
         all.dedup_by(|next, first| {
             let is_same = next.reply == first.reply;
             if is_same && let Some(more) = next.wanted {
-                let sum = first.wanted.get_or_insert_default();
-                sum.messages = sum.messages.saturating_add(more.messages);
-                sum.bytes = sum.bytes.saturating_add(more.bytes);
+                first.wanted.get_or_insert_default().include(more);
             }
             is_same
         });

@@ -3,6 +3,7 @@
 pub(crate) mod expiry;
 mod fallbacks;
 pub(crate) mod gateway_replies;
+mod hub_pulls;
 pub(crate) mod import_export;
 pub(crate) mod imports;
 pub(crate) mod interest;
@@ -32,6 +33,7 @@ use ::sublist::subject::is_subset_match;
 use expiry::Expiry;
 use fallbacks::Fallbacks;
 use gateway_replies::GatewayReplyMap;
+use hub_pulls::HubPulls;
 use imports::Shadowed;
 use jetstream::rate_limit::RateLimit;
 use mappings::DomainMappings;
@@ -176,6 +178,8 @@ pub struct Account {
     pub rate_limits: RateLimits,
     /// The subscriptions that take the messages for consumers without a leader.
     pub fallbacks: Fallbacks,
+    /// The pull requests to end when a leafnode connection to a hub is back.
+    hub_pulls: HubPulls,
     /// The account's message and byte counters.
     pub traffic: Traffic,
     /// Counters of what it exchanges with other servers. A delivering thread holds them until it
@@ -242,6 +246,7 @@ impl Account {
             updated: Mutex::new(SystemTime::now()),
             rate_limits: RateLimits::default(),
             fallbacks: Fallbacks::default(),
+            hub_pulls: HubPulls::default(),
             traffic: Traffic::default(),
             link_traffic: Arc::default(),
             slow_consumers: AtomicI64::new(0),

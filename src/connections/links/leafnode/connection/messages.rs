@@ -3,8 +3,10 @@
 use super::*;
 use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::OwnedMessage;
+use crate::core::internal::{Outgoing, Publisher};
 use crate::core::subscription::is_too_deep;
 use cluster::links::gateways::replies::routed_reply;
+use jetstream::consumer::Unserved;
 use jetstream::reserved::Sender;
 use parser::compat::quote::quote_bytes;
 
@@ -48,6 +50,27 @@ impl Leaf {
         let what = Interest { origin: &established.origin, ..*what };
         let account = established.account.name.as_bytes();
         self.interest.subscribe(self.link_state.server.core(), &established.link, account, &what);
+    }
+
+    /// Ends the pull requests that were parked while the hub was away, so that their clients pull
+    /// again.
+    pub(super) fn end_parked_pulls(&self) {
+        let Some(established) = &self.established else { return };
+        let account = &established.account;
+        let pulls = account.take_hub_pulls(Instant::now());
+        if pulls.is_empty() {
+            return;
+        }
+
+        let mut publisher = Publisher::new(self.link_state.server.core().clone());
+        let from = Origin { kind: Kind::JetStream, ..Origin::client(0, true) };
+        for pull in pulls {
+            Unserved::interrupted_pull(pull).forward(Duration::ZERO, |it| {
+                let status = Outgoing { subject: it.to, header: it.header, ..Outgoing::default() };
+                publisher.publish_in(account, &from, &status);
+            });
+        }
+        publisher.hand_over();
     }
 
     /// Handles a subscription or message that the peer has no permission for: a hub closes the
@@ -238,11 +261,16 @@ impl LinkInput for Leaf {
 
         if origin.shows_forbidden && shown.is_some() {
             fanout.deliver_with_forbidden_subject(io.stager, account, &origin, &message, share);
+        } else if message.header_len == 0 {
+            fanout.deliver(io.stager, account, &origin, &message, share);
         } else if may_be_traced(&message) {
             // The peer's publish permissions apply to the trace destination.
             let allows = |to: &[u8]| established.rules.taken.allow_message(to);
             state.deliver_traced(fanout, io, account, &origin, &message, subject, allows, share);
         } else {
+            if message.header_len == message.len() && self.dialed.is_some() {
+                account.follow_hub_status(message.routed_by(), message.header());
+            }
             fanout.deliver(io.stager, account, &origin, &message, share);
         }
     }

@@ -78,6 +78,12 @@ const TIMER_INFO: u8 = 6;
 /// The default timeout for the first INFO.
 const FIRST_INFO: Duration = Duration::from_secs(1);
 
+/// The pull requests that have waited for this connection are ended.
+const TIMER_PARKED_PULLS: u8 = 9;
+/// By then the hub's interest has arrived, and its consumers have ended the requests that they have
+/// lost themselves. A client must not be told by both.
+const PARKED_PULLS_DELAY: Duration = Duration::from_secs(2);
+
 /// The largest payload that a spoke accepts from the hub that it has dialed, in bytes. The hub is
 /// not told the spoke's own limit, and its JetStream replies can exceed any `max_payload`.
 const MAX_PAYLOAD_OF_HUB: i32 = 128 << 20;
@@ -633,6 +639,9 @@ impl Leaf {
         };
         self.established = Some(Box::new(established));
         self.stage = LeafPhase::Established;
+        if self.dialed.is_some() {
+            io.arm(TIMER_PARKED_PULLS, millis(PARKED_PULLS_DELAY));
+        }
         self.apply_account(io);
     }
 
@@ -729,6 +738,7 @@ impl Leaf {
                 let reason = ClosedState::AuthenticationExpired;
                 self.link_state.refuse(io, "User Authentication Expired", reason);
             }
+            TIMER_PARKED_PULLS => self.end_parked_pulls(),
             TIMER_SEND_INTEREST => self.notify(io),
             _ => self.link_state.timer(io, kind),
         }
