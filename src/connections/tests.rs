@@ -256,6 +256,33 @@ fn a_hub_that_stops_ends_the_pulls_that_a_leafnode_still_sends() {
     assert!(output.contains("409 Server Shutdown\r\nNats-Pending-Messages: 3\r\n"), "{output}");
 }
 
+#[test]
+fn an_imported_pull_identifies_its_inbox_without_naming_it() {
+    let mut rig = Rig::new(
+        r#"accounts {
+            A { users: [{ user: a, password: p }], exports: [{ service: "$JS.API.>" }] }
+            B {
+                users: [{ user: b, password: p }]
+                imports: [{ service: { account: A, subject: "$JS.API.>" }, to: "X.>" }]
+            }
+        }"#,
+    );
+    let [service, worker] = ["a", "b"].map(|user| {
+        let login = serde_json::json!({ "user": user, "pass": "p", "headers": true });
+        rig.connect(Listener::Client, &format!("CONNECT {login}\r\n"))
+    });
+    rig.ask(service, "SUB $JS.API.CONSUMER.MSG.NEXT.S.c 1\r\n");
+
+    let [first, again, other] = ["inbox.1", "inbox.1", "inbox.2"].map(|inbox| {
+        rig.ask(worker, &format!("PUB X.CONSUMER.MSG.NEXT.S.c {inbox} 0\r\n\r\n"));
+        let request = rig.ask(service, "");
+        assert!(!request.contains(inbox), "{request}");
+        let (_, rest) = request.split_once("\"reply\":\"").expect("a hash");
+        rest.split_once('"').expect("its end").0.to_owned()
+    });
+    assert!(first == again && first != other);
+}
+
 /// Who gets a message, and how it is written for each.
 mod delivery {
     use super::*;

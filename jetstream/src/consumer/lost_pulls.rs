@@ -13,8 +13,10 @@
 use super::pull::{MAX_ALWAYS_CHECKED, interruption};
 use super::pull_request::PullRequest;
 use super::{Consumer, Mode, OpenPull, Pull, Turn, Wanted};
+use crate::headers;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
+use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -50,7 +52,7 @@ pub(super) struct LostPulls {
 /// How far [`Consumer::prepare_gap`] has come.
 enum Gap {
     Expected,
-    /// The first request, which had this reply subject, was ended.
+    /// The first request, which had this [`inbox_of`], was ended.
     Announced(Bytes),
 }
 
@@ -152,10 +154,11 @@ impl Consumer {
     /// nats.js replaces the consumer at a gap, but goes on counting on its request: it asks the new
     /// one for nothing until it misses heartbeats. A 409 takes the counts back without causing a
     /// pull, so one message follows it. A `fetch` would drop that message. So the first request is
-    /// only ended, after which only `consume` returns with the same reply subject.
+    /// only ended, after which only `consume` returns with the same inbox.
     pub(super) fn prepare_gap(
         &mut self,
         reply: &[u8],
+        header: &[u8],
         request: PullRequest,
     ) -> Option<PullRequest> {
         let Mode::Pull(Pull { lost: Some(lost), waiting, .. }) = &mut self.mode else {
@@ -170,19 +173,34 @@ impl Consumer {
         let Some(gap) = lost.gap.as_mut().filter(|_| is_affected) else { return Some(request) };
 
         let reply = Bytes::copy_from_slice(reply);
+        let inbox = inbox_of(&reply, header);
         let [uncount, pull_again] = interruption(request.wanted());
         match gap {
             Gap::Expected => {
-                *gap = Gap::Announced(reply.clone());
+                *gap = Gap::Announced(inbox);
                 self.send_status(reply.clone(), uncount);
                 self.send_status(reply, pull_again);
                 None
             }
-            Gap::Announced(first) if *first == reply => {
+            Gap::Announced(first) if *first == inbox => {
                 self.send_status(reply, uncount);
                 Some(PullRequest { batch: 0, max_bytes: 0, ..request })
             }
             Gap::Announced(_) => Some(request),
         }
+    }
+}
+
+/// Identifies the inbox of a request's client. A service import gives each request a new reply
+/// subject, and puts a hash of the original one into its header.
+fn inbox_of(reply: &Bytes, header: &[u8]) -> Bytes {
+    #[derive(Deserialize)]
+    struct RequestInfo {
+        reply: String,
+    }
+    let json = headers::value(header, headers::REQUEST_INFO);
+    match json.map(serde_json::from_slice::<RequestInfo>) {
+        Some(Ok(info)) if info.reply.len() <= MAX_REPLY_BYTES => Bytes::from(info.reply),
+        _ => reply.clone(),
     }
 }

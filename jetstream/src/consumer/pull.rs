@@ -86,7 +86,7 @@ impl Consumer {
 
         self.check_request(&request)?;
         self.check_group(&request, header, turn.now)?;
-        let Some(request) = self.prepare_gap(reply, request) else { return Ok(()) };
+        let Some(request) = self.prepare_gap(reply, header, request) else { return Ok(()) };
         self.make_room(turn);
         if request.no_wait {
             self.check_no_wait(turn, &request)?;

@@ -16,8 +16,10 @@ use crate::core::peers::mqtt::{MESSAGES_PREFIX, published};
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Stager;
+use jetstream::consumer::subjects::is_pull;
 use jetstream::headers::RELAYED_TO_SYSTEM;
 use jetstream::reserved::Sender;
+use jetstream::stream::sourcing::names::short_hash;
 use parser::compat::json_write;
 use parser::headers;
 use parser::mqtt::QoS;
@@ -241,9 +243,13 @@ impl Fanout {
         let mut info = self.request_info(import, origin);
         if let Some(info) = &mut info
             && self.hops.is_empty()
-            && message.reply.ends_with(FAST_BATCH_SUFFIX)
         {
-            info.reply = String::from_utf8_lossy(message.reply).into_owned();
+            if message.reply.ends_with(FAST_BATCH_SUFFIX) {
+                info.reply = String::from_utf8_lossy(message.reply).into_owned();
+            } else if is_pull(&subject) {
+                // A consumer recognises a client by its inbox, whose name it need not learn.
+                info.reply = short_hash(&String::from_utf8_lossy(message.reply));
+            }
         }
 
         let is_stored =

@@ -47,7 +47,8 @@ pub struct ClientInfo {
     client_type: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]
     client_id: String,
-    /// The requestor's own reply subject, where a service has to know it.
+    /// The requestor's own reply subject, where a service has to know it; a hash of it for a pull
+    /// request.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reply: String,
 }

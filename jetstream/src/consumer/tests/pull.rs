@@ -401,3 +401,27 @@ fn a_fetch_is_ended_once_before_a_gap_and_misses_no_message() {
     fixture.pull("second", WITH_HEARTBEATS);
     assert_eq!((fixture.take_statuses().len(), fixture.got.len()), (0, 2));
 }
+
+/// Each request has a new reply subject there, so `consume` was taken for a `fetch`.
+#[test]
+fn a_client_is_recognised_before_a_gap_through_an_import() {
+    for (second_inbox, expected) in [("first", (3, 1)), ("other", (2, 2))] {
+        let mut fixture = Fixture::new(pull(|_| {}));
+        fixture.publish_many(2);
+        fixture.consumer.expect_gap();
+        for (reply, inbox) in [("_R_.a.1", "first"), ("_R_.a.2", second_inbox)] {
+            let info = serde_json::json!({ "acc": "B", "reply": inbox });
+            let header = format!("NATS/1.0\r\nNats-Request-Info: {info}\r\n\r\n");
+            fixture.turn(|consumer, turn| {
+                consumer.pull(
+                    turn,
+                    reply.as_bytes(),
+                    header.as_bytes(),
+                    WITH_HEARTBEATS.as_bytes(),
+                );
+            });
+            fixture.deliver();
+        }
+        assert_eq!((fixture.statuses.len(), fixture.got.len()), expected, "{second_inbox}");
+    }
+}
