@@ -38,6 +38,8 @@ struct Lost {
     checks: u8,
     /// How many checks in a row have found interest.
     reached: u8,
+    /// The client has been told. The entry stays for [`Consumer::replace_lost`].
+    is_ended: bool,
 }
 
 /// The lost requests of one consumer; see the module.
@@ -78,13 +80,6 @@ impl Pull {
         }
     }
 
-    /// Forgets the lost requests of a client that has pulled again.
-    pub(super) fn forget_lost(&mut self, reply: &[u8]) {
-        if let Some(lost) = &mut self.lost {
-            lost.by_reply.remove(reply);
-        }
-    }
-
     /// When [`Consumer::check_lost`] is due.
     pub(super) fn lost_deadline(&self) -> Option<Timestamp> {
         self.lost.as_ref()?.due
@@ -97,13 +92,36 @@ impl Pull {
         if lost.by_reply.len() < MAX_LOST && reply.len() <= MAX_REPLY_BYTES {
             lost.by_reply.entry(Bytes::copy_from_slice(reply)).or_default();
         }
-        lost.by_reply.get_mut(reply).map(|it| &mut it.wanted)
+        let entry = lost.by_reply.get_mut(reply)?;
+        if entry.is_ended {
+            *entry = Lost::default();
+        }
+        Some(&mut entry.wanted)
     }
 }
 
 impl Consumer {
+    /// Forgets the lost requests of a client that has sent a new `request`.
+    ///
+    /// The counts that have ended them may be from a copy that has missed the last deliveries.
+    /// nats.js then asks for that much more, and would stall if the consumer's limits refused it.
+    /// So that request is cut to the limits.
+    pub(super) fn replace_lost(&mut self, reply: &[u8], request: &mut PullRequest) {
+        let Mode::Pull(Pull { lost: Some(lost), .. }) = &mut self.mode else { return };
+        if lost.by_reply.remove(reply).is_some_and(|it| it.is_ended) {
+            let config = self.config();
+            if config.max_batch > 0 {
+                request.batch = request.batch.min(config.max_batch);
+            }
+            if config.max_bytes > 0 {
+                request.max_bytes = request.max_bytes.min(config.max_bytes);
+            }
+        }
+    }
+
     /// Ends the lost requests whose clients are back, and forgets those that have waited in vain.
     pub(super) fn check_lost(&mut self, turn: &Turn<'_>) {
+        let has_limits = self.config().max_batch > 0 || self.config().max_bytes > 0;
         let Mode::Pull(pull) = &mut self.mode else { return };
         let Some(lost) = &mut pull.lost else { return };
 
@@ -112,11 +130,11 @@ impl Consumer {
             request.checks += 1;
             request.reached =
                 if turn.interest.has_interest(reply) { request.reached + 1 } else { 0 };
-            if request.reached > GRACE_INTERVALS {
+            if request.reached > GRACE_INTERVALS && !request.is_ended {
                 ended.push((reply.clone(), request.wanted));
-                return false;
+                request.is_ended = true;
             }
-            request.checks < MAX_CHECKS
+            request.checks < MAX_CHECKS && (has_limits || !request.is_ended)
         });
         lost.due = (!lost.by_reply.is_empty()).then(|| turn.now.saturating_add(INTERVAL));
         if lost.due.is_none() && lost.gap.is_none() {
@@ -133,7 +151,7 @@ impl Consumer {
     /// Adds the lost requests to the `open` ones, for a consumer that stops running here.
     pub(crate) fn with_lost_requests(&self, mut open: Vec<OpenPull>) -> Vec<OpenPull> {
         if let Mode::Pull(Pull { lost: Some(lost), .. }) = &self.mode {
-            for (reply, request) in &lost.by_reply {
+            for (reply, request) in lost.by_reply.iter().filter(|(_, it)| !it.is_ended) {
                 open.push(OpenPull { reply: reply.clone(), wanted: Some(request.wanted) });
             }
         }

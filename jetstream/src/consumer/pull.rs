@@ -75,14 +75,14 @@ impl Consumer {
             return Err("412 Required Api Level".to_owned());
         }
 
-        let request =
+        let mut request =
             PullRequest::parse(body).map_err(|error| format!("400 Bad Request - {error}"))?;
         let Some(pull) = self.as_pull() else { return Ok(()) };
         if headers::has_value(header, LOST_PULL) {
             pull.record_reported(reply, request.wanted(), turn.now);
             return Ok(());
         }
-        pull.forget_lost(reply);
+        self.replace_lost(reply, &mut request);
 
         self.check_request(&request)?;
         self.check_group(&request, header, turn.now)?;

@@ -425,3 +425,22 @@ fn a_client_is_recognised_before_a_gap_through_an_import() {
         assert_eq!((fixture.statuses.len(), fixture.got.len()), expected, "{second_inbox}");
     }
 }
+
+/// An outdated copy makes nats.js ask for more than its window, and it stalls if that is refused.
+#[test]
+fn only_the_request_after_a_lost_one_is_cut_to_the_limits() {
+    let mut fixture = Fixture::new(pull(|config| config.max_batch = 3));
+    fixture.publish_many(9);
+    let lost = Unserved::lost_pull(STREAM, NAME, "r".into(), Wanted { messages: 3, bytes: 0 });
+    lost.forward(Duration::ZERO, |it| {
+        fixture.turn(|consumer, turn| consumer.pull(turn, it.reply, it.header, it.payload));
+    });
+    fixture.advance_millis(5_000);
+    assert_eq!(fixture.take_statuses().len(), 2);
+    assert!(fixture.consumer.with_lost_requests(Vec::new()).is_empty());
+
+    fixture.pull("r", WITH_HEARTBEATS);
+    assert_eq!((fixture.statuses.len(), fixture.got.len()), (0, 3));
+    fixture.pull("r", WITH_HEARTBEATS);
+    assert_eq!(fixture.take_statuses(), [status("r", "409 Exceeded MaxRequestBatch of 3")]);
+}
