@@ -75,18 +75,18 @@ impl Consumer {
             return Err("412 Required Api Level".to_owned());
         }
 
-        let request =
+        let mut request =
             PullRequest::parse(body).map_err(|error| format!("400 Bad Request - {error}"))?;
         let Some(pull) = self.as_pull() else { return Ok(()) };
         if headers::has_value(header, LOST_PULL) {
             pull.record_reported(reply, request.wanted(), turn.now);
             return Ok(());
         }
-        pull.forget_lost(reply);
+        self.replace_lost(reply, &mut request);
 
         self.check_request(&request)?;
         self.check_group(&request, header, turn.now)?;
-        let Some(request) = self.prepare_gap(reply, request) else { return Ok(()) };
+        let Some(request) = self.prepare_gap(reply, header, request) else { return Ok(()) };
         self.make_room(turn);
         if request.no_wait {
             self.check_no_wait(turn, &request)?;

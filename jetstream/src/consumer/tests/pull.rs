@@ -401,3 +401,46 @@ fn a_fetch_is_ended_once_before_a_gap_and_misses_no_message() {
     fixture.pull("second", WITH_HEARTBEATS);
     assert_eq!((fixture.take_statuses().len(), fixture.got.len()), (0, 2));
 }
+
+/// Each request has a new reply subject there, so `consume` was taken for a `fetch`.
+#[test]
+fn a_client_is_recognised_before_a_gap_through_an_import() {
+    for (second_inbox, expected) in [("first", (3, 1)), ("other", (2, 2))] {
+        let mut fixture = Fixture::new(pull(|_| {}));
+        fixture.publish_many(2);
+        fixture.consumer.expect_gap();
+        for (reply, inbox) in [("_R_.a.1", "first"), ("_R_.a.2", second_inbox)] {
+            let info = serde_json::json!({ "acc": "B", "reply": inbox });
+            let header = format!("NATS/1.0\r\nNats-Request-Info: {info}\r\n\r\n");
+            fixture.turn(|consumer, turn| {
+                consumer.pull(
+                    turn,
+                    reply.as_bytes(),
+                    header.as_bytes(),
+                    WITH_HEARTBEATS.as_bytes(),
+                );
+            });
+            fixture.deliver();
+        }
+        assert_eq!((fixture.statuses.len(), fixture.got.len()), expected, "{second_inbox}");
+    }
+}
+
+/// An outdated copy makes nats.js ask for more than its window, and it stalls if that is refused.
+#[test]
+fn only_the_request_after_a_lost_one_is_cut_to_the_limits() {
+    let mut fixture = Fixture::new(pull(|config| config.max_batch = 3));
+    fixture.publish_many(9);
+    let lost = Unserved::lost_pull(STREAM, NAME, "r".into(), Wanted { messages: 3, bytes: 0 });
+    lost.forward(Duration::ZERO, |it| {
+        fixture.turn(|consumer, turn| consumer.pull(turn, it.reply, it.header, it.payload));
+    });
+    fixture.advance_millis(5_000);
+    assert_eq!(fixture.take_statuses().len(), 2);
+    assert!(fixture.consumer.with_lost_requests(Vec::new()).is_empty());
+
+    fixture.pull("r", WITH_HEARTBEATS);
+    assert_eq!((fixture.statuses.len(), fixture.got.len()), (0, 3));
+    fixture.pull("r", WITH_HEARTBEATS);
+    assert_eq!(fixture.take_statuses(), [status("r", "409 Exceeded MaxRequestBatch of 3")]);
+}
