@@ -318,10 +318,13 @@ impl Raft {
         // The commit index is forgotten in a restart, so the server may not know that others still
         // count on it. And a damaged member votes for nobody whose log is worse than that of any
         // server it has heard from.
-        let blocks_elections = self
-            .refusing_since
-            .is_some_and(|since| self.hard_state.term.0 >= since.0 + REFUSED_TERMS);
-        is_member || blocks_elections
+        is_member || self.blocks_elections()
+    }
+
+    /// Whether several terms have passed without a leader since this server refused a candidate
+    /// for its worse log, and it has not campaigned itself.
+    pub fn blocks_elections(&self) -> bool {
+        self.refusing_since.is_some_and(|since| self.hard_state.term.0 >= since.0 + REFUSED_TERMS)
     }
 
     fn start_campaign(&mut self, now: Time, effects: &mut Effects) {

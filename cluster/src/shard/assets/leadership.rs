@@ -458,7 +458,7 @@ pub(super) fn best_successor(
     let mut peers = raft.replicas();
     peers.retain(|found| raft.members().peers.contains(&found.peer));
     shuffle(&mut peers, cx.random);
-    // Leafnodes that extend the domain never lead the meta group; they are in other clusters.
+    // Leafnodes that extend the domain only observe the meta group; they are in other clusters.
     let is_far = |peer| cx.nodes.get(peer).is_none_or(|node| node.cluster != cx.settings.cluster);
     let best = peers.iter().min_by_key(|found| {
         let peer = found.peer;

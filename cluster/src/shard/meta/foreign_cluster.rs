@@ -156,7 +156,7 @@ pub(super) fn are_adoptable(assignments: &Assignments) -> bool {
 }
 
 /// Whether routes or gateways lead to a server, so that it is no hub; `None` if that is unknown.
-fn is_local_peer(peer: PeerId, cx: &ClusterContext<'_>) -> Option<bool> {
+pub(super) fn is_local_peer(peer: PeerId, cx: &ClusterContext<'_>) -> Option<bool> {
     let name = cluster_of(peer, cx)?;
     Some(name == cx.settings.cluster || cx.out.nearest_clusters().iter().any(|it| it == name))
 }

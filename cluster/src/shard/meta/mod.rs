@@ -14,6 +14,7 @@ pub(crate) mod directories;
 pub(crate) mod evacuation_room;
 pub(crate) mod foreign_cluster;
 pub(crate) mod identity;
+mod interim_leader;
 pub(crate) mod leader_queue;
 pub(crate) mod legacy_leaders;
 pub(crate) mod lost_watchers;
@@ -286,6 +287,7 @@ impl ClusterState {
             self.start_meta(cx);
         }
         self.servers.tick(self.leadership.is_meta_observer(), cx);
+        interim_leader::tick(&self.leadership, &mut self.assets, cx);
     }
 
     /// Handles `STATSZ`, `SHUTDOWN` or `LAMEDUCK` of a server.

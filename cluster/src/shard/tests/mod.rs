@@ -9,6 +9,7 @@ mod deliveries;
 mod digests;
 mod disk_errors;
 mod disk_jobs;
+mod emptied_sites;
 mod entries;
 mod extensions;
 pub(crate) mod features;

@@ -488,9 +488,10 @@ impl TestCluster {
             tags: profile.all_tags(server),
             cluster: profile.cluster,
             system_account: system_account.to_owned(),
-            expected_servers: match self.settings.expected_servers {
-                0 => self.members.len() as u32,
-                expected => expected,
+            is_observer: profile.extends_hub,
+            expected_servers: match (profile.expected_servers, self.settings.expected_servers) {
+                (None, 0) => self.members.len() as u32,
+                (Some(expected), _) | (None, expected) => expected,
             },
             ..self.settings.clone()
         };

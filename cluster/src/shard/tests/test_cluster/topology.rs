@@ -34,6 +34,10 @@ pub(crate) struct Profile {
     pub flags: u64,
     /// The other clusters, the nearest first.
     pub nearest: Vec<String>,
+    /// The server is a leafnode that extends the domain of its hub.
+    pub extends_hub: bool,
+    /// The servers that its routes and gateways name, if that differs from the other servers.
+    pub expected_servers: Option<u32>,
     /// Changes further settings of the engine.
     pub configure: fn(&mut jetstream::shard::Settings),
 }
@@ -52,6 +56,8 @@ impl Default for Profile {
             owns_cluster_traffic: false,
             flags: 7,
             nearest: Vec::new(),
+            extends_hub: false,
+            expected_servers: None,
             configure: |_| {},
         }
     }

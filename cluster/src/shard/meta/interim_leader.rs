@@ -1,0 +1,46 @@
+//! Lets a leafnode that extends its hub lead the meta group while no server of the hub can.
+//!
+//! Such leafnodes are observers, but they vote. If only they have the newest entries, as when the hub
+//! has lost its disks, they refuse every candidate. One of them then wins an ordinary election, and
+//! hands over when the others have caught up.
+//!
+//! Invariant: a leafnode campaigns only after it has refused a candidate, so never merely because
+//! its hub is out of reach.
+
+use super::foreign_cluster::{is_local_group, is_local_peer};
+use crate::shard::ClusterContext;
+use crate::shard::assets::Assets;
+use crate::shard::assets::leadership::Leadership;
+use jetstream::shard::Level;
+
+/// Makes this server a candidate or an observer again, if it extends a hub and that is due.
+pub(super) fn tick(leadership: &Leadership, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    if !leadership.is_meta_observer() || leadership.is_lame_duck() || cx.meta.failure().is_some() {
+        return;
+    }
+    let id = cx.meta.id();
+    let Some(raft) = cx.groups.raft(id) else { return };
+
+    if raft.is_observer() {
+        // A group of the leafnodes alone must stay without a leader, so that they join the hub.
+        if raft.blocks_elections() && !is_local_group(cx) {
+            let text = "JetStream campaigns in place of its leafnode hub, whose meta log is behind";
+            cx.out.log(Level::Warn, text);
+            cx.with_raft(id, |raft, time, _| {
+                raft.set_observer(false, time);
+                raft.campaign(time);
+            });
+        }
+    } else if cx.meta.leads() {
+        let mut followers = raft.replicas();
+        followers.retain(|it| cx.time < it.last_seen + cx.settings.raft.silence());
+        if !followers.is_empty() && followers.iter().all(|it| it.lag == 0) {
+            // A leafnode of another cluster declines, and the hub's servers then campaign.
+            let successor = followers.iter().find(|it| is_local_peer(it.peer, cx) == Some(false));
+            assets.transfer(id, successor.map(|it| it.peer), cx);
+            leadership.apply_observer_rules(id, assets, cx);
+        }
+    } else if raft.leader().is_some_and(|leader| leader != cx.own) {
+        leadership.apply_observer_rules(id, assets, cx);
+    }
+}
