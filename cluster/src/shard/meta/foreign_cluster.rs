@@ -8,7 +8,8 @@
 //!
 //! Where either side has no id, as with Go servers, a member ignores leaders and candidates that
 //! are not in its group while its own leader lives. It cannot ignore them for good: it may have
-//! missed the entry that added them.
+//! missed the entry that added them. Members that have started empty, and founded a new group, have
+//! no id for a moment. Their leader is known by its term or by its short log.
 //!
 //! Leafnodes that have a meta group of their own, and then extend their hub's domain one by one,
 //! keep that group for as long as it has a leader. Then all give it up together. One that did so
@@ -104,20 +105,33 @@ pub(crate) fn is_foreign_request(request: &Incoming, cx: &ClusterContext<'_>) ->
 pub(crate) struct ForeignPeers {
     /// When the first foreign peer spoke after the last sign of the group's own leader.
     since: Option<Time>,
+    /// The last term whose leader has sent the group's id.
+    term_with_id: Term,
     ignored: u32,
     /// What the log has said of a foreign leader, and until when that holds.
     report: Option<(String, Time)>,
 }
 
-/// The leader or candidate behind a message, and whether it leads. Inquiries and empty candidates
-/// do no harm.
-fn claimant(message: &Incoming) -> Option<(PeerId, bool)> {
+/// The leader or candidate behind a message.
+struct Claimant {
+    peer: PeerId,
+    leads: bool,
+    term: Term,
+    /// Where its log ended before this message.
+    last: Index,
+}
+
+/// Returns who claims to lead, or wants to. Inquiries and empty candidates do no harm.
+fn claimant(message: &Incoming) -> Option<Claimant> {
     if message.subject.starts_with(b"$NRG.AE.") {
         let record = Record::decode(message.payload.clone()).ok()?;
-        Some((record.entry.leader.filter(|_| record.entry.leader_term() > Term(0))?, true))
+        let term = record.entry.leader_term();
+        let peer = record.entry.leader.filter(|_| term > Term(0))?;
+        Some(Claimant { peer, leads: true, term, last: record.entry.previous.index })
     } else if message.subject.starts_with(b"$NRG.V.") {
-        let request = VoteRequest::decode(&message.payload).ok()?;
-        (request.last.index > Index(0)).then_some((request.candidate, false))
+        let VoteRequest { term, last, candidate } = VoteRequest::decode(&message.payload).ok()?;
+        let last = last.index;
+        (last > Index(0)).then_some(Claimant { peer: candidate, leads: false, term, last })
     } else {
         None
     }
@@ -194,7 +208,7 @@ impl ForeignPeers {
         if is_foreign {
             cx.meta.record_foreign_group();
         }
-        let Some((peer, leads)) = claimant(message) else {
+        let Some(Claimant { peer, leads, term, last }) = claimant(message) else {
             // A member that has joined the hub a moment earlier must not learn of the old log.
             let is_leaving = extends_hub && self.since.is_some() && !raft.has_live_leader(cx.time);
             let is_inquiry = message.subject.starts_with(b"$NRG.AE.");
@@ -212,9 +226,18 @@ impl ForeignPeers {
                 return Verdict::WrongDirectory;
             }
         } else if is_member || raft.leader() == Some(peer) {
-            if leads {
-                self.since = None;
+            if !leads {
+                return Verdict::Take;
             }
+            // This group's leader keeps its id for the whole term, and has all that is committed.
+            let (commit, _) = raft.progress();
+            let is_outdated = term <= self.term_with_id || last < commit;
+            match (cx.groups.cluster_id(), claimed) {
+                (Some(_), Some(_)) => self.term_with_id = term,
+                (Some(_), None) if is_outdated => return Verdict::Ignore,
+                _ => {}
+            }
+            self.since = None;
             return Verdict::Take;
         } else if raft.last().index == Index(0)
             || members.peers.len() < members.cluster_size as usize

@@ -4,6 +4,7 @@
 use super::script::numbers;
 use super::test_cluster::{Profile, TestCluster};
 use crate::shard::Settings;
+use crate::shard::meta::directories;
 use crate::shard::meta::foreign_cluster::ClusterId;
 use serde_json::json;
 
@@ -69,6 +70,19 @@ fn empty_site(cluster: &mut TestCluster) {
     }
 }
 
+fn cut_links(cluster: &mut TestCluster) {
+    let servers = cluster.servers();
+    cluster.transit().cuts.extend((0..3).flat_map(|own| (3..servers).map(move |it| (own, it))));
+}
+
+/// Empties the site, which founds a meta group while its links are down. They stay down.
+fn found_second_group(cluster: &mut TestCluster) {
+    cut_links(cluster);
+    empty_site(cluster);
+    cluster.seconds(12);
+    assert!((0..3).any(|server| cluster.meta_of(server).meta.leads()), "{}", cluster.log());
+}
+
 /// Asserts that all servers end up in the group `id`, with its stream, and that no leafnode leads.
 fn assert_reunited(cluster: &mut TestCluster, id: ClusterId) {
     cluster.seconds(20);
@@ -105,4 +119,26 @@ fn a_majority_of_leafnodes_elects_nobody_while_the_hub_is_down() {
     cluster.seconds(30);
     assert_eq!(cluster.meta_leader(), None);
     assert!(!cluster.log().contains("campaigns in place of"));
+}
+
+/// It had the name of a member, so they followed it, and could append its entries to their logs.
+#[test]
+fn members_ignore_the_leader_of_a_second_group_that_has_no_id_yet() {
+    // The second group has a shorter log, or a longer one in an earlier term.
+    for (elections, streams) in [(0, 0), (4, 20)] {
+        let (mut cluster, _) = in_use(Others::Routed);
+        (0..elections).for_each(|_| drop(cluster.administer("META.LEADER.STEPDOWN", "")));
+        cluster.make_meta_leader(0);
+        cluster.seconds(2);
+
+        cluster.mute(&[directories::SUBJECT]);
+        found_second_group(&mut cluster);
+        for number in 0..streams {
+            cluster.add_stream(json!({ "name": format!("T{number}"), "num_replicas": 1 }));
+        }
+        cluster.transit().cuts.clear();
+        cluster.seconds(15);
+        assert_eq!(id_of(&cluster, 0), None);
+        assert_eq!([3, 4].map(|server| cluster.meta_of(server).meta.leader()), [None; 2]);
+    }
 }
