@@ -67,6 +67,43 @@ fn a_leaf_cluster_with_its_own_meta_group_joins_the_hub_when_the_system_account_
     assert_eq!(hub.client(1).publish("EDGE", "m"), 2);
 }
 
+/// Waits until each server has recorded a cluster id, and a meta group of that size.
+#[track_caller]
+fn wait_for_cluster_id(servers: &Cluster, members: usize) {
+    for node in &servers.nodes {
+        let path = node.store.path().join("jetstream/SYS/_js_/members.json");
+        eventually("a cluster id", || {
+            let text = std::fs::read_to_string(&path).map_err(|error| error.to_string())?;
+            let record: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
+            let is_whole = record["members"].as_array().is_some_and(|it| it.len() == members);
+            if is_whole && record["cluster_id"].is_u64() { Ok(()) } else { Err(text) }
+        });
+    }
+}
+
+/// The hub founded a new meta group, and its leafnodes never had a meta leader again.
+#[test]
+fn a_hub_on_empty_disks_gets_the_meta_group_back_from_its_leafnodes() {
+    let (mut hub, port) = hub("");
+    let mut leaves = leaves(2, "", remotes(&port, &BOTH_ACCOUNTS, ""));
+    leaves.start_all();
+    create_in(&mut hub.client(1), "LEAF", json!({ "name": "EDGE" }));
+    assert_eq!(leaves.client(0).publish("EDGE", "m"), 1);
+    wait_for_cluster_id(&leaves, 4);
+
+    (0..2).for_each(|n| leaves.kill(n));
+    (0..2).for_each(|n| hub.wipe(n));
+    hub.start_all();
+    wait_for_cluster_id(&hub, 2);
+    (0..2).for_each(|n| leaves.launch(n));
+
+    hub.wait_for_log(0, "the meta state of this server is reset");
+    wait_for_cluster_id(&hub, 4);
+    hub[hub.meta_leader()].wait_for_monitor("/jsz", |jsz| jsz["meta_cluster"]["cluster_size"] == 4);
+    hub.client(1).wait_for_messages("EDGE", 1);
+    create_in(&mut hub.client(1), "LEAF", json!({ "name": "NEW" }));
+}
+
 #[test]
 fn a_hub_pulls_each_message_once_over_two_connections_to_a_leaf_cluster() {
     let (mut hub, ports) = (Cluster::plan(Layout::of(2)), [Port::reserve(), Port::reserve()]);

@@ -489,6 +489,9 @@ def foreign_cluster(site, *servers):
         assert all(record.exists() and json.loads(record.read_text())["cluster_id"] for record in records)
 
     eventually("cluster ids", have_ids)
+    # A cluster without streams would join the other.
+    for name, side in sides.items():
+        side[0].create(name.upper())
     ports = {server: reserve_port(site.stack) for server in servers}
     remotes = json.dumps([{"name": name, "url": f"nats://127.0.0.1:{ports[side[0]]}"} for name, side in sides.items()])
     for name, side in sides.items():

@@ -8,7 +8,7 @@ use super::assets::{consumer_barrier, migration, restore, watchers};
 use super::meta::broken_routes;
 use super::meta::membership::{IMPAIRED_SUBJECT, REFILLING_SUBJECT, UNWRITABLE_SUBJECT};
 use super::meta::results::Report;
-use super::meta::{directories, evacuation_room, legacy_leaders, move_queue};
+use super::meta::{directories, evacuation_room, legacy_leaders, merge, move_queue};
 use super::monitor::usage;
 use super::replica::stream_drains;
 use super::{ClusterContext, ClusterState};
@@ -93,6 +93,8 @@ impl ClusterState {
             stream_drains::peer_replied(subject, cx);
         } else if subject == directories::SUBJECT {
             self.directory_notice(payload, cx);
+        } else if subject == merge::SUBJECT {
+            self.merge_notice(payload, cx);
         } else if subject == broken_routes::SUBJECT {
             self.servers.broken_routes_mut().received(payload, cx);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
@@ -170,6 +172,7 @@ impl ClusterState {
             UNWRITABLE_SUBJECT.to_owned(),
             broken_routes::SUBJECT.to_owned(),
             directories::SUBJECT.to_owned(),
+            merge::SUBJECT.to_owned(),
             interest_barrier::subject(cx.own),
             passed_requests::subjects(cx.own),
         ];

@@ -322,8 +322,7 @@ impl ServerShard {
                             cx.groups.received(id, subject, reply, payload, cx.time, cx.out)
                         }
                         Verdict::Ignore => {}
-                        Verdict::JoinHub => cluster.reset_meta(&mut cx),
-                        Verdict::WrongDirectory => cluster.refuse_foreign_directory(&mut cx),
+                        Verdict::JoinHub => cluster.join_hub(&mut cx),
                     }
                 }
             }

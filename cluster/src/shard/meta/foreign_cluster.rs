@@ -4,7 +4,8 @@
 //! All meta groups have one name, and RAFT's messages do not say which cluster they belong to. A
 //! member that followed the other leader would take its assignments, and give up its own streams.
 //! So each request carries the [`ClusterId`] in its reply subject, and one with another id is
-//! ignored. [`super::directories`] tells how a group gets its id.
+//! ignored. [`super::directories`] tells how a group gets its id, and [`super::merge`] when one
+//! group gives way to the other.
 //!
 //! Where either side has no id, as with Go servers, a member ignores leaders and candidates that
 //! are not in its group while its own leader lives. It cannot ignore them for good: it may have
@@ -20,6 +21,7 @@
 //! Invariant: unless their ids differ or they are of its hub, a follower ignores foreign peers for
 //! no longer than the timeout without a sign of its own leader.
 
+use super::merge::Merge;
 use crate::meta::Assignments;
 use crate::raft::types::{Index, PeerId, Record, Term, VoteRequest};
 use crate::raft::{State, Time};
@@ -43,7 +45,7 @@ const ID_HEADER: &str = "Nats-Cluster-Id";
 
 /// The identity of a meta group. Its low 16 bits are a checksum, so that a damaged file does not
 /// turn a member into a stranger.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ClusterId(u64);
 
 impl ClusterId {
@@ -110,6 +112,7 @@ pub(crate) struct ForeignPeers {
     ignored: u32,
     /// What the log has said of a foreign leader, and until when that holds.
     report: Option<(String, Time)>,
+    pub(super) merge: Merge,
 }
 
 /// The leader or candidate behind a message.
@@ -186,8 +189,6 @@ pub(crate) enum Verdict {
     Ignore,
     /// Give up the meta group for that of the hub, whose leader has sent the message.
     JoinHub,
-    /// The other members run another meta group than the one in this store directory.
-    WrongDirectory,
 }
 
 impl ForeignPeers {
@@ -202,12 +203,14 @@ impl ForeignPeers {
         if id != cx.meta.id() {
             return Verdict::Take;
         }
-        let Some(raft) = cx.groups.raft(id) else { return Verdict::Take };
         let claimed = ClusterId::split_off(&message.reply).map(|(_, claimed)| claimed);
-        let is_foreign = claimed.is_some_and(|claimed| claimed.is_foreign(cx));
-        if is_foreign {
-            cx.meta.record_foreign_group();
+        let foreign = claimed.filter(|claimed| self.merge.is_foreign(*claimed, cx));
+        if let Some(foreign) = foreign {
+            self.merge.answer(foreign, cx);
         }
+        let is_foreign = foreign.is_some();
+
+        let Some(raft) = cx.groups.raft(id) else { return Verdict::Take };
         let Some(Claimant { peer, leads, term, last }) = claimant(message) else {
             // A member that has joined the hub a moment earlier must not learn of the old log.
             let is_leaving = extends_hub && self.since.is_some() && !raft.has_live_leader(cx.time);
@@ -218,14 +221,7 @@ impl ForeignPeers {
 
         let members = raft.members();
         let is_member = members.peers.contains(&peer);
-        if is_foreign {
-            // Without a leader this server would go on to serve the other cluster's streams.
-            let is_starting = cx.meta.assignments().is_recovering() && raft.leader().is_none();
-            let is_routed = cluster_of(peer, cx) == Some(cx.settings.cluster.as_str());
-            if leads && is_member && is_routed && is_starting && peer != cx.own {
-                return Verdict::WrongDirectory;
-            }
-        } else if is_member || raft.leader() == Some(peer) {
+        if !is_foreign && (is_member || raft.leader() == Some(peer)) {
             if !leads {
                 return Verdict::Take;
             }
@@ -239,9 +235,10 @@ impl ForeignPeers {
             }
             self.since = None;
             return Verdict::Take;
-        } else if raft.last().index == Index(0)
-            || members.peers.len() < members.cluster_size as usize
-        {
+        }
+        let is_new =
+            raft.last().index == Index(0) || members.peers.len() < members.cluster_size as usize;
+        if !is_foreign && is_new {
             // A server that has never been in a whole group follows whoever leads.
             return Verdict::Take;
         }
@@ -283,7 +280,10 @@ impl ForeignPeers {
             return;
         }
 
-        let advice = if extends_hub && !are_adoptable(cx.meta.assignments()) {
+        let advice = if cx.meta_members().contains(&leader) {
+            "it or this server has started on an empty or a wrong volume. Keep this directory, \
+             which may have the last copy of its streams, and see docs/runbook.md#foreign_cluster"
+        } else if extends_hub && !are_adoptable(cx.meta.assignments()) {
             "the hub takes over only streams with one replica in files, so remove the connection"
         } else if extends_hub {
             "connect the system account of every server of this cluster to the hub"

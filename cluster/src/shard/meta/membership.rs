@@ -129,6 +129,12 @@ impl Servers {
         self.has_own_group = false;
     }
 
+    /// Repeats the questions and announcements of a start, for a meta group that has ignored them.
+    pub(super) fn introduce_again(&mut self, cx: &ClusterContext<'_>) {
+        self.directories = DirectoryCheck::new(self.directories.known().clone(), cx);
+        self.inquire_until = cx.time + INQUIRE_FOR;
+    }
+
     pub(super) fn directories_mut(&mut self) -> &mut DirectoryCheck {
         &mut self.directories
     }

@@ -19,6 +19,7 @@ pub(crate) mod leader_queue;
 pub(crate) mod legacy_leaders;
 pub(crate) mod lost_watchers;
 pub(crate) mod membership;
+pub(crate) mod merge;
 pub(crate) mod move_queue;
 pub(crate) mod reconcile;
 pub(crate) mod results;
@@ -44,6 +45,7 @@ use jetstream::metadata::Metadata;
 use jetstream::shard::{GroupId, Host, Level, StreamKey, Target};
 use jetstream::util::time::Timestamp;
 use membership::ServerEvent;
+use merge::{Merge, Outcome};
 use reconcile::Reconciler;
 use serde_json::json;
 use snapshots::MetaSnapshots;
@@ -98,7 +100,7 @@ impl ClusterState {
             keys: cx.engine.settings().keys.clone(),
             metadata: Metadata::default(),
             secrets: cx.engine.files().secrets().clone(),
-            bootstrap: Some(cx.settings.first_members(cx.own)),
+            bootstrap: Some(self.foreign_peers.merge.first_members(cx)),
             // An empty directory may be a new server or a lost disk.
             was_member: true,
         };
@@ -332,12 +334,25 @@ impl ClusterState {
         self.disable(reason.to_owned(), Files::Keep, cx);
     }
 
+    /// Handles what a server says that has met another meta group; see [`merge`].
+    pub(super) fn merge_notice(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) {
+        match self.foreign_peers.merge.received(payload, cx) {
+            Some(Outcome::Dissolve(dissolution)) => {
+                self.reset_meta("has no streams, and joins the meta group that it has met", cx);
+                self.foreign_peers.merge = Merge::after(dissolution);
+                self.servers.introduce_again(cx);
+            }
+            Some(Outcome::WrongDirectory) => self.refuse_foreign_directory(cx),
+            None => {}
+        }
+    }
+
     /// Disables JetStream, because the other members have another cluster id.
-    pub(super) fn refuse_foreign_directory(&mut self, cx: &mut ClusterContext<'_>) {
+    fn refuse_foreign_directory(&mut self, cx: &mut ClusterContext<'_>) {
         let reason = "the store directory belongs to another cluster than that of the meta leader";
         let text = format!(
-            "JetStream being DISABLED, {reason}. Check the volumes of all servers, and start this \
-             one on its own volume or on an empty one"
+            "JetStream being DISABLED, {reason}. Check the volumes of all servers. Keep this \
+             directory: if the others have started empty, it may have the last copy of its streams"
         );
         cx.out.log(Level::Error, &text);
         self.disable(reason.to_owned(), Files::Keep, cx);
@@ -385,7 +400,7 @@ impl ClusterState {
             // stream would be lost.
             self.assets.withdraw(cx.meta.id(), cx);
         } else {
-            self.reset_meta(cx);
+            self.join_hub(cx);
         }
     }
 
@@ -454,15 +469,19 @@ impl ClusterState {
         cx.groups.set_cluster_id(None);
     }
 
+    pub(super) fn join_hub(&mut self, cx: &mut ClusterContext<'_>) {
+        self.reset_meta("extends the domain of its leafnode hub", cx);
+    }
+
     /// Gives up this server's own meta state to join another meta group. Its streams are offered to
     /// that one.
-    pub(super) fn reset_meta(&mut self, cx: &mut ClusterContext<'_>) {
+    fn reset_meta(&mut self, why: &str, cx: &mut ClusterContext<'_>) {
         if cx.shards.is_disabled() {
             return;
         }
 
-        let text = "JetStream extends the domain of its leafnode hub: the meta state of this server is reset";
-        cx.out.log(Level::Warn, text);
+        let text = format!("JetStream {why}: the meta state of this server is reset");
+        cx.out.log(Level::Warn, &text);
         self.foreign_peers = foreign_cluster::ForeignPeers::default();
         self.stop_all(Files::Delete, cx);
         if let Err(reason) = orphans::begin_adoption(cx) {

@@ -6,6 +6,7 @@ use super::test_cluster::{Profile, TestCluster};
 use crate::shard::Settings;
 use crate::shard::meta::directories;
 use crate::shard::meta::foreign_cluster::ClusterId;
+use jetstream::disk::SimDisk;
 use serde_json::json;
 
 /// What the other servers are to the site.
@@ -141,4 +142,115 @@ fn members_ignore_the_leader_of_a_second_group_that_has_no_id_yet() {
         assert_eq!(id_of(&cluster, 0), None);
         assert_eq!([3, 4].map(|server| cluster.meta_of(server).meta.leader()), [None; 2]);
     }
+}
+
+/// The site stayed healthy and without streams, and the others without a meta leader.
+#[test]
+fn an_emptied_site_gives_up_the_group_that_it_has_founded_before_its_links_came_up() {
+    for others in TOPOLOGIES {
+        let (mut cluster, id) = in_use(others);
+        found_second_group(&mut cluster);
+        assert!(id_of(&cluster, 0).is_some_and(|new| new != id), "{others:?}");
+        cluster.transit().cuts.clear();
+        assert_reunited(&mut cluster, id);
+    }
+}
+
+#[test]
+fn a_member_that_was_down_learns_that_its_group_is_dissolved() {
+    let (mut cluster, id) = in_use(Others::Gateway);
+    found_second_group(&mut cluster);
+    cluster.stop(2);
+    cluster.transit().cuts.clear();
+    cluster.wait_until("the end of the second group", |cluster| id_of(cluster, 0).is_none());
+    cluster.seconds(5);
+    cluster.start(2);
+    assert_reunited(&mut cluster, id);
+}
+
+/// After a restart the only servers with data disabled JetStream, and advised an empty volume.
+#[test]
+fn a_second_group_stays_for_as_long_as_it_has_a_stream() {
+    for others in [Others::Routed, Others::Leafnodes(2)] {
+        let (mut cluster, id) = in_use(others);
+        found_second_group(&mut cluster);
+        cluster.add_stream(json!({ "name": "NEW" }));
+        assert_eq!(cluster.send("NEW", "", "kept")["seq"], 1);
+        cluster.transit().cuts.clear();
+        for server in [3, 4] {
+            cluster.stop(server);
+            cluster.start(server);
+        }
+        cluster.seconds(20);
+
+        let log = cluster.log();
+        assert!(log.contains("Keep this directory"), "{log}");
+        for unwanted in ["DISABLED", "this server is reset", "remove the connection"] {
+            assert!(!log.contains(unwanted), "{log}");
+        }
+        assert_eq!(cluster.content("NEW"), ["kept"]);
+
+        cluster.api(0, "STREAM.DELETE.NEW", "");
+        assert_reunited(&mut cluster, id);
+    }
+}
+
+/// Two new clusters of three that have each founded a meta group. Their links are still down.
+fn two_groups(profiles: Vec<Profile>) -> TestCluster {
+    let settings = Settings { expected_servers: 3, ..Settings::default() };
+    let mut cluster = TestCluster::started(profiles, settings, 0);
+    cut_links(&mut cluster);
+    cluster.seconds(15);
+    assert_ne!(id_of(&cluster, 0), id_of(&cluster, 3));
+    cluster
+}
+
+#[test]
+fn a_new_site_joins_the_one_with_streams_or_else_the_one_with_the_higher_id() {
+    for with_stream in [Some(0), Some(3), None] {
+        let mut cluster = two_groups(profiles(Others::Gateway));
+        let mut expected = id_of(&cluster, 0).max(id_of(&cluster, 3));
+        if let Some(server) = with_stream {
+            cluster.api(server, "STREAM.CREATE.S", r#"{"name":"S","num_replicas":3}"#);
+            expected = id_of(&cluster, server);
+        }
+
+        cluster.transit().cuts.clear();
+        cluster.allowing_syncs(|cluster| {
+            assert_eq!(Some(wait_for_one_id(cluster)), expected);
+            cluster.converge();
+        });
+        assert_eq!(cluster.meta_members(0).len(), 6);
+    }
+}
+
+#[test]
+fn a_hub_without_streams_does_not_join_the_group_of_its_leafnodes() {
+    // Neither routes nor gateways lead from one to the other.
+    let mut cluster = two_groups(Profile::clusters(&[3, 3]));
+    cluster.api(3, "STREAM.CREATE.S", r#"{"name":"S"}"#);
+    cluster.transit().cuts.clear();
+    cluster.seconds(20);
+    assert!(!cluster.log().contains("this server is reset"), "{}", cluster.log());
+}
+
+/// The first server that got its volume back disabled JetStream.
+#[test]
+fn volumes_return_one_by_one_after_all_servers_have_started_without_them() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    let id = wait_for_one_id(&mut cluster);
+    cluster.fill(0..5);
+    (0..3).for_each(|server| cluster.stop(server));
+    let volumes = [0, 1, 2].map(|server| cluster.swap_disk(server, SimDisk::new(7)));
+    (0..3).for_each(|server| cluster.start(server));
+    assert_ne!(wait_for_one_id(&mut cluster), id);
+
+    for (server, volume) in volumes.into_iter().enumerate() {
+        cluster.swap_disk(server, volume);
+        cluster.start(server);
+        cluster.seconds(15);
+    }
+    let log = cluster.log();
+    assert!(!log.contains("DISABLED") && !log.contains("this server is reset"), "{log}");
+    assert_reunited(&mut cluster, id);
 }

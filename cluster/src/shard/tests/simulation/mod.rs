@@ -183,6 +183,7 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
             running.filter_map(|server| cluster.meta_of(server).groups.cluster_id()).collect();
         ids.dedup();
         assert!(ids.len() <= 1 && !cluster.log().contains("belongs to another cluster"), "{ids:?}");
+        assert!(!cluster.log().contains("this server is reset"));
         cluster.assert_space_comes_back();
     }));
     let log = cluster.log();

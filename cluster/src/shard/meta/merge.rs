@@ -1,0 +1,206 @@
+//! Dissolves a meta group without streams when it meets another group, so that its servers join
+//! that one.
+//!
+//! Empty servers found a group as soon as all have met that their configuration names. They cannot
+//! know of leafnodes, or of other servers that connect a moment later and have the real group. So
+//! servers that hear another [`ClusterId`] report on their own group, and each leader decides for
+//! its group. Its members then start over like empty servers whose routes name the servers of both
+//! groups, which keeps them from founding another.
+//!
+//! Invariant: no server gives up its meta log here while it knows of a stream.
+
+use super::foreign_cluster::{ClusterId, is_local_peer};
+use crate::meta::nodes::peer_id;
+use crate::raft::Time;
+use crate::raft::types::{PeerId, PeerState};
+use crate::shard::ClusterContext;
+use crate::shard::assets::orphans::all_stored_streams;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+/// The subject of a [`Notice`]. Go servers do not subscribe.
+pub(crate) const SUBJECT: &str = "$JSC.FOREIGN";
+/// For how many heartbeats a leader waits before it dissolves its group. By then the followers have
+/// the group's id, and have carried out the last deletion.
+const DISSOLVE_AFTER: u32 = 3;
+
+/// What a server says when it hears of another meta group.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Notice {
+    Runs(Report),
+    Dissolved(Dissolution),
+}
+
+/// A meta group, as one of its servers knows it.
+#[derive(Serialize, Deserialize)]
+struct Report {
+    id: ClusterId,
+    server: String,
+    leads: bool,
+    members: Vec<[u8; 8]>,
+    has_streams: bool,
+}
+
+/// A leader's decision to end its group.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Dissolution {
+    id: ClusterId,
+    /// The number of servers in both groups.
+    servers: u32,
+}
+
+/// What a notice means for this server.
+pub(super) enum Outcome {
+    /// It gives up its meta log.
+    Dissolve(Dissolution),
+    /// Its own cluster runs another meta group than the one in this store directory.
+    WrongDirectory,
+}
+
+/// This server's part in the exchange.
+#[derive(Default)]
+pub(super) struct Merge {
+    /// When this server may send its next notice.
+    next_notice: Time,
+    /// Since when each report has found this server leading a group that it may dissolve.
+    unused_since: Option<Time>,
+    /// The group that this server has given up.
+    left: Option<Dissolution>,
+}
+
+impl Merge {
+    /// The state of a server that has just given up its group.
+    pub(super) fn after(dissolution: Dissolution) -> Merge {
+        Merge { left: Some(dissolution), ..Merge::default() }
+    }
+
+    /// The members with which an empty meta log begins.
+    pub(super) fn first_members(&self, cx: &ClusterContext<'_>) -> PeerState {
+        match self.left {
+            Some(left) => PeerState::expecting(left.servers.max(2), &[cx.own]),
+            None => cx.settings.first_members(cx.own),
+        }
+    }
+
+    /// Like [`ClusterId::is_foreign`], but a server without an id also knows the group that it has
+    /// left. It would otherwise fetch that log again from a slower member.
+    pub(super) fn is_foreign(&self, id: ClusterId, cx: &ClusterContext<'_>) -> bool {
+        let has_left = self.left.is_some_and(|left| left.id == id);
+        id.is_foreign(cx) || (has_left && cx.groups.cluster_id().is_none())
+    }
+
+    /// Answers any message of the foreign group `other`, at most twice in a heartbeat.
+    pub(super) fn answer(&mut self, other: ClusterId, cx: &mut ClusterContext<'_>) {
+        cx.meta.record_foreign_group();
+        if cx.time < self.next_notice {
+            return;
+        }
+        self.next_notice = cx.time + cx.settings.raft.heartbeat / 2;
+
+        if let Some(left) = self.left.filter(|left| left.id == other) {
+            Notice::Dissolved(left).send(cx);
+        }
+        if let Some(id) = cx.groups.cluster_id() {
+            let report = Report {
+                id,
+                server: cx.settings.server_name.clone(),
+                leads: cx.meta.leads(),
+                members: cx.meta_members().iter().map(|peer| peer.0).collect(),
+                has_streams: has_streams(cx),
+            };
+            Notice::Runs(report).send(cx);
+        }
+    }
+
+    /// Handles a message on [`SUBJECT`].
+    pub(super) fn received(
+        &mut self,
+        payload: &[u8],
+        cx: &mut ClusterContext<'_>,
+    ) -> Option<Outcome> {
+        match serde_json::from_slice::<Notice>(payload).ok()? {
+            Notice::Runs(report) if self.is_foreign(report.id, cx) => self.on_report(&report, cx),
+            Notice::Runs(_) => None,
+            Notice::Dissolved(dissolution) => {
+                let follows = cx.groups.cluster_id() == Some(dissolution.id) && !has_streams(cx);
+                follows.then_some(Outcome::Dissolve(dissolution))
+            }
+        }
+    }
+
+    fn on_report(&mut self, report: &Report, cx: &mut ClusterContext<'_>) -> Option<Outcome> {
+        self.answer(report.id, cx);
+        let id = cx.groups.cluster_id()?;
+        let sender = peer_id(&report.server);
+        let node = cx.nodes.get(sender)?;
+        if sender == cx.own || node.domain != cx.settings.domain {
+            return None;
+        }
+        let is_routed = node.cluster == cx.settings.cluster;
+
+        // A member with another id has changed its volume, and the others may be about to. If they
+        // joined it as empty servers, their volumes would become old copies.
+        if cx.meta_members().contains(&sender) {
+            // Without a leader this server would go on to serve the other cluster's streams.
+            let is_starting = cx.meta.assignments().is_recovering() && cx.meta.leader().is_none();
+            let is_expected = report.leads && report.has_streams && report.has_member(cx.own);
+            return (is_starting && is_routed && is_expected).then_some(Outcome::WrongDirectory);
+        }
+
+        if !leads_unused_group(cx) {
+            self.unused_since = None;
+            return None;
+        }
+        let since = *self.unused_since.get_or_insert(cx.time);
+        let is_due = since + cx.settings.raft.heartbeat * DISSOLVE_AFTER <= cx.time;
+        let has_left = self.left.is_some_and(|left| left.id == report.id);
+        if !is_due || has_left || !report.outranks(id, cx) {
+            return None;
+        }
+
+        let only_here = cx.meta_members().iter().filter(|peer| !report.has_member(**peer)).count();
+        let servers = u32::try_from(report.members.len() + only_here).ok()?;
+        let dissolution = Dissolution { id, servers };
+        Notice::Dissolved(dissolution).send(cx);
+        Some(Outcome::Dissolve(dissolution))
+    }
+}
+
+impl Report {
+    fn has_member(&self, peer: PeerId) -> bool {
+        self.members.contains(&peer.0)
+    }
+
+    /// Whether the group `own`, which has no streams, gives way to this one.
+    fn outranks(&self, own: ClusterId, cx: &ClusterContext<'_>) -> bool {
+        // Leafnodes with a group of their own join their hub, never the other way round.
+        let is_near = self.members.iter().any(|it| is_local_peer(PeerId(*it), cx) == Some(true));
+        is_near && (self.has_streams || self.has_member(cx.own) || (self.leads && self.id > own))
+    }
+}
+
+impl Notice {
+    fn send(self, cx: &mut ClusterContext<'_>) {
+        cx.out.send_system(SUBJECT, json!(self).to_string().as_bytes());
+    }
+}
+
+/// Whether this server knows of a stream. Until a leader has confirmed the assignments, its files
+/// count too, and so does a directory that cannot be read.
+fn has_streams(cx: &ClusterContext<'_>) -> bool {
+    let assignments = cx.meta.assignments();
+    assignments.all().next().is_some()
+        || (assignments.is_recovering() && !all_stored_streams(cx).is_ok_and(|it| it.is_empty()))
+}
+
+/// Whether this server leads a group in which no stream is assigned or proposed, and which has no Go
+/// server. That would keep its log.
+fn leads_unused_group(cx: &ClusterContext<'_>) -> bool {
+    let id = cx.meta.id();
+    cx.meta.leads()
+        && !cx.groups.is_isolated_leader(id, cx.time)
+        && cx.groups.raft(id).is_some_and(|raft| raft.progress().1 == raft.last().index)
+        && cx.groups.go_server_in(id).is_none()
+        && !has_streams(cx)
+}
