@@ -13,7 +13,8 @@ use std::time::Duration;
 
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
-/// The report that a server is impaired, cannot write or refills is repeated within this.
+/// The report that a server is impaired, cannot write, refills or is in another meta group is
+/// repeated within this.
 const REPORTED_FOR: Duration = Duration::from_secs(2);
 
 /// The id that a server of that name has in every group.
@@ -94,6 +95,8 @@ pub struct Node {
     pub refilling_at: Option<Time>,
     /// When it last reported that its disk refuses writes, if that was a moment ago.
     pub unwritable_at: Option<Time>,
+    /// When it last reported that it is in another meta group, if that was a moment ago.
+    pub foreign_at: Option<Time>,
 }
 
 impl Node {
@@ -126,6 +129,7 @@ impl Node {
             impaired_at: None,
             refilling_at: None,
             unwritable_at: None,
+            foreign_at: None,
         })
     }
 
@@ -289,6 +293,22 @@ impl Nodes {
         }
     }
 
+    /// Whether a server is online, but without JetStream or in another meta group.
+    pub(crate) fn runs_without_voting(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| {
+            // A server that has disabled JetStream keeps the flag, but reports no capacity.
+            let is_disabled = node.reports > 0 && node.room.is_none();
+            node.online && (is_disabled || node.foreign_at.is_some())
+        })
+    }
+
+    /// Records a server's report that it is in another meta group.
+    pub(crate) fn mark_foreign(&mut self, peer: PeerId, now: Time) {
+        if let Some(node) = self.nodes.get_mut(&peer) {
+            node.foreign_at = Some(now);
+        }
+    }
+
     /// Adds or replaces a server: this one, or a routed one that has not sent statistics yet.
     pub fn insert(&mut self, node: Node) {
         self.nodes.insert(peer_id(&node.name), node);
@@ -335,6 +355,7 @@ impl Nodes {
                 node.impaired_at = known.impaired_at;
                 node.refilling_at = known.refilling_at;
                 node.unwritable_at = known.unwritable_at;
+                node.foreign_at = known.foreign_at;
                 node.reports = known.reports.saturating_add(1);
                 node.has_left = known.has_left;
                 node.online = !known.has_left;
@@ -381,6 +402,7 @@ impl Nodes {
         for node in self.nodes.values_mut() {
             node.impaired_at.take_if(|at| *at + REPORTED_FOR <= now);
             node.unwritable_at.take_if(|at| *at + REPORTED_FOR <= now);
+            node.foreign_at.take_if(|at| *at + REPORTED_FOR <= now);
             node.refilling_at.take_if(|at| *at + REPORTED_FOR <= now);
         }
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {

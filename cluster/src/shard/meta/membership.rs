@@ -357,9 +357,15 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
 
     let missing: Vec<PeerId> =
         members.iter().copied().filter(|peer| !nodes.is_online(*peer)).collect();
-    let here = expected.saturating_sub(missing.len());
+    let not_voting: Vec<PeerId> =
+        members.iter().copied().filter(|peer| nodes.runs_without_voting(*peer)).collect();
+    let here = expected.saturating_sub(missing.len() + not_voting.len());
     let needed = raft.quorum();
     let mut report = format!("{here} of {expected} servers here, {needed} needed");
+    if !not_voting.is_empty() {
+        let names = nodes.names(&not_voting);
+        report += &format!("; without JetStream or in another meta group: {names}");
+    }
     if !missing.is_empty() {
         report += &format!(
             "; missing: {}. Start them under these names, even with empty disks; if they are lost for good, \
@@ -408,6 +414,20 @@ mod tests {
         for sorted in replicas(&mut cluster) {
             assert_has!(sorted[1], { "current": true, "offline": null });
         }
+    }
+
+    /// The health check said "3 of 3 servers here, 2 needed".
+    #[test]
+    fn a_member_without_jetstream_does_not_count_as_here() {
+        let mut cluster = TestCluster::new(3);
+        cluster.mute(&["_meta_"]);
+        cluster.seconds(35);
+        let disabled = br#"{"server":{"name":"s2","id":"ID2","cluster":"C","flags":7}}"#;
+        cluster.publish_as_system(2, "$SYS.SERVER.ID2.STATSZ", "", disabled);
+        cluster.seconds(0);
+        let problem = cluster.health_problem(0).expect("no leader");
+        let end = "2 of 3 servers here, 2 needed; without JetStream or in another meta group: s2";
+        assert!(problem.ends_with(end), "{problem}");
     }
 
     #[test]

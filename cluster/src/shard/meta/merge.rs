@@ -138,6 +138,7 @@ impl Merge {
             return None;
         }
         let is_routed = node.cluster == cx.settings.cluster;
+        cx.nodes.mark_foreign(sender, cx.time);
 
         // A member with another id has changed its volume, and the others may be about to. If they
         // joined it as empty servers, their volumes would become old copies.

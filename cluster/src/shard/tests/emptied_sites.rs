@@ -249,6 +249,10 @@ fn volumes_return_one_by_one_after_all_servers_have_started_without_them() {
         cluster.swap_disk(server, volume);
         cluster.start(server);
         cluster.seconds(15);
+        if server == 0 {
+            let problem = cluster.health_problem(0).expect("no leader");
+            assert!(problem.contains("1 of 3 servers here, 2 needed; without"), "{problem}");
+        }
     }
     let log = cluster.log();
     assert!(!log.contains("DISABLED") && !log.contains("this server is reset"), "{log}");
