@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
-/// The report that a server is impaired, cannot read or write, or refills is repeated within this.
+/// A server repeats each report of its condition, such as being impaired, within this.
 const REPORTED_FOR: Duration = Duration::from_secs(2);
 /// How exactly statistics show their server's clock: they take time to arrive.
 const CLOCK_PRECISION: Duration = Duration::from_millis(500);
@@ -99,6 +99,8 @@ pub struct Node {
     /// When it last reported each stream that it cannot read, if that was a moment ago; by the name
     /// of the stream's group.
     pub unreadable: BTreeMap<String, Time>,
+    /// When it last reported that it is in another meta group, if that was a moment ago.
+    pub foreign_at: Option<Time>,
 }
 
 impl Node {
@@ -132,6 +134,7 @@ impl Node {
             refilling_at: None,
             unwritable_at: None,
             unreadable: BTreeMap::new(),
+            foreign_at: None,
         })
     }
 
@@ -324,6 +327,22 @@ impl Nodes {
         }
     }
 
+    /// Whether a server is online, but without JetStream or in another meta group.
+    pub(crate) fn runs_without_voting(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| {
+            // A server that has disabled JetStream keeps the flag, but reports no capacity.
+            let is_disabled = node.reports > 0 && node.room.is_none();
+            node.online && (is_disabled || node.foreign_at.is_some())
+        })
+    }
+
+    /// Records a server's report that it is in another meta group.
+    pub(crate) fn mark_foreign(&mut self, peer: PeerId, now: Time) {
+        if let Some(node) = self.nodes.get_mut(&peer) {
+            node.foreign_at = Some(now);
+        }
+    }
+
     /// Adds or replaces a server: this one, or a routed one that has not sent statistics yet.
     pub fn insert(&mut self, node: Node) {
         self.nodes.insert(peer_id(&node.name), node);
@@ -371,6 +390,7 @@ impl Nodes {
                 node.refilling_at = known.refilling_at;
                 node.unwritable_at = known.unwritable_at;
                 node.unreadable.clone_from(&known.unreadable);
+                node.foreign_at = known.foreign_at;
                 node.reports = known.reports.saturating_add(1);
                 node.has_left = known.has_left;
                 node.online = !known.has_left;
@@ -417,6 +437,7 @@ impl Nodes {
         for node in self.nodes.values_mut() {
             node.impaired_at.take_if(|at| *at + REPORTED_FOR <= now);
             node.unwritable_at.take_if(|at| *at + REPORTED_FOR <= now);
+            node.foreign_at.take_if(|at| *at + REPORTED_FOR <= now);
             node.refilling_at.take_if(|at| *at + REPORTED_FOR <= now);
             node.unreadable.retain(|_, at| now < *at + REPORTED_FOR);
         }

@@ -7,7 +7,7 @@ use super::api::{consumer, interest_barrier, passed_requests};
 use super::assets::{consumer_barrier, migration, restore, watchers};
 use super::meta::membership::{IMPAIRED_SUBJECT, REFILLING_SUBJECT, UNWRITABLE_SUBJECT};
 use super::meta::results::Report;
-use super::meta::{broken_routes, unreadable_replicas};
+use super::meta::{broken_routes, merge, unreadable_replicas};
 use super::meta::{directories, evacuation_room, legacy_leaders, move_queue, stalling_routes};
 use super::monitor::usage;
 use super::replica::stream_drains;
@@ -93,6 +93,8 @@ impl ClusterState {
             stream_drains::peer_replied(subject, cx);
         } else if subject == directories::SUBJECT {
             self.directory_notice(payload, cx);
+        } else if subject == merge::SUBJECT {
+            self.merge_notice(payload, cx);
         } else if subject == broken_routes::SUBJECT {
             self.servers.broken_routes_mut().received(payload, cx);
         } else if subject == unreadable_replicas::SUBJECT {
@@ -176,6 +178,7 @@ impl ClusterState {
             stalling_routes::SUBJECT.to_owned(),
             unreadable_replicas::SUBJECT.to_owned(),
             directories::SUBJECT.to_owned(),
+            merge::SUBJECT.to_owned(),
             interest_barrier::subject(cx.own),
             passed_requests::subjects(cx.own),
         ];

@@ -4,11 +4,13 @@
 //! All meta groups have one name, and RAFT's messages do not say which cluster they belong to. A
 //! member that followed the other leader would take its assignments, and give up its own streams.
 //! So each request carries the [`ClusterId`] in its reply subject, and one with another id is
-//! ignored. [`super::directories`] tells how a group gets its id.
+//! ignored. [`super::directories`] tells how a group gets its id, and [`super::merge`] when one
+//! group gives way to the other.
 //!
 //! Where either side has no id, as with Go servers, a member ignores leaders and candidates that
 //! are not in its group while its own leader lives. It cannot ignore them for good: it may have
-//! missed the entry that added them.
+//! missed the entry that added them. Members that have started empty, and founded a new group, have
+//! no id for a moment. Their leader is known by its term or by its short log.
 //!
 //! Leafnodes that have a meta group of their own, and then extend their hub's domain one by one,
 //! keep that group for as long as it has a leader. Then all give it up together. One that did so
@@ -19,6 +21,7 @@
 //! Invariant: unless their ids differ or they are of its hub, a follower ignores foreign peers for
 //! no longer than the timeout without a sign of its own leader.
 
+use super::merge::Merge;
 use crate::meta::Assignments;
 use crate::raft::types::{Index, PeerId, Record, Term, VoteRequest};
 use crate::raft::{State, Time};
@@ -42,7 +45,7 @@ const ID_HEADER: &str = "Nats-Cluster-Id";
 
 /// The identity of a meta group. Its low 16 bits are a checksum, so that a damaged file does not
 /// turn a member into a stranger.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ClusterId(u64);
 
 impl ClusterId {
@@ -104,20 +107,34 @@ pub(crate) fn is_foreign_request(request: &Incoming, cx: &ClusterContext<'_>) ->
 pub(crate) struct ForeignPeers {
     /// When the first foreign peer spoke after the last sign of the group's own leader.
     since: Option<Time>,
+    /// The last term whose leader has sent the group's id.
+    term_with_id: Term,
     ignored: u32,
     /// What the log has said of a foreign leader, and until when that holds.
     report: Option<(String, Time)>,
+    pub(super) merge: Merge,
 }
 
-/// The leader or candidate behind a message, and whether it leads. Inquiries and empty candidates
-/// do no harm.
-fn claimant(message: &Incoming) -> Option<(PeerId, bool)> {
+/// The leader or candidate behind a message.
+struct Claimant {
+    peer: PeerId,
+    leads: bool,
+    term: Term,
+    /// Where its log ended before this message.
+    last: Index,
+}
+
+/// Returns who claims to lead, or wants to. Inquiries and empty candidates do no harm.
+fn claimant(message: &Incoming) -> Option<Claimant> {
     if message.subject.starts_with(b"$NRG.AE.") {
         let record = Record::decode(message.payload.clone()).ok()?;
-        Some((record.entry.leader.filter(|_| record.entry.leader_term() > Term(0))?, true))
+        let term = record.entry.leader_term();
+        let peer = record.entry.leader.filter(|_| term > Term(0))?;
+        Some(Claimant { peer, leads: true, term, last: record.entry.previous.index })
     } else if message.subject.starts_with(b"$NRG.V.") {
-        let request = VoteRequest::decode(&message.payload).ok()?;
-        (request.last.index > Index(0)).then_some((request.candidate, false))
+        let VoteRequest { term, last, candidate } = VoteRequest::decode(&message.payload).ok()?;
+        let last = last.index;
+        (last > Index(0)).then_some(Claimant { peer: candidate, leads: false, term, last })
     } else {
         None
     }
@@ -156,7 +173,7 @@ pub(super) fn are_adoptable(assignments: &Assignments) -> bool {
 }
 
 /// Whether routes or gateways lead to a server, so that it is no hub; `None` if that is unknown.
-fn is_local_peer(peer: PeerId, cx: &ClusterContext<'_>) -> Option<bool> {
+pub(super) fn is_local_peer(peer: PeerId, cx: &ClusterContext<'_>) -> Option<bool> {
     let name = cluster_of(peer, cx)?;
     Some(name == cx.settings.cluster || cx.out.nearest_clusters().iter().any(|it| it == name))
 }
@@ -172,8 +189,6 @@ pub(crate) enum Verdict {
     Ignore,
     /// Give up the meta group for that of the hub, whose leader has sent the message.
     JoinHub,
-    /// The other members run another meta group than the one in this store directory.
-    WrongDirectory,
 }
 
 impl ForeignPeers {
@@ -188,13 +203,15 @@ impl ForeignPeers {
         if id != cx.meta.id() {
             return Verdict::Take;
         }
-        let Some(raft) = cx.groups.raft(id) else { return Verdict::Take };
         let claimed = ClusterId::split_off(&message.reply).map(|(_, claimed)| claimed);
-        let is_foreign = claimed.is_some_and(|claimed| claimed.is_foreign(cx));
-        if is_foreign {
-            cx.meta.record_foreign_group();
+        let foreign = claimed.filter(|claimed| self.merge.is_foreign(*claimed, cx));
+        if let Some(foreign) = foreign {
+            self.merge.answer(foreign, cx);
         }
-        let Some((peer, leads)) = claimant(message) else {
+        let is_foreign = foreign.is_some();
+
+        let Some(raft) = cx.groups.raft(id) else { return Verdict::Take };
+        let Some(Claimant { peer, leads, term, last }) = claimant(message) else {
             // A member that has joined the hub a moment earlier must not learn of the old log.
             let is_leaving = extends_hub && self.since.is_some() && !raft.has_live_leader(cx.time);
             let is_inquiry = message.subject.starts_with(b"$NRG.AE.");
@@ -204,21 +221,24 @@ impl ForeignPeers {
 
         let members = raft.members();
         let is_member = members.peers.contains(&peer);
-        if is_foreign {
-            // Without a leader this server would go on to serve the other cluster's streams.
-            let is_starting = cx.meta.assignments().is_recovering() && raft.leader().is_none();
-            let is_routed = cluster_of(peer, cx) == Some(cx.settings.cluster.as_str());
-            if leads && is_member && is_routed && is_starting && peer != cx.own {
-                return Verdict::WrongDirectory;
+        if !is_foreign && (is_member || raft.leader() == Some(peer)) {
+            if !leads {
+                return Verdict::Take;
             }
-        } else if is_member || raft.leader() == Some(peer) {
-            if leads {
-                self.since = None;
+            // This group's leader keeps its id for the whole term, and has all that is committed.
+            let (commit, _) = raft.progress();
+            let is_outdated = term <= self.term_with_id || last < commit;
+            match (cx.groups.cluster_id(), claimed) {
+                (Some(_), Some(_)) => self.term_with_id = term,
+                (Some(_), None) if is_outdated => return Verdict::Ignore,
+                _ => {}
             }
+            self.since = None;
             return Verdict::Take;
-        } else if raft.last().index == Index(0)
-            || members.peers.len() < members.cluster_size as usize
-        {
+        }
+        let is_new =
+            raft.last().index == Index(0) || members.peers.len() < members.cluster_size as usize;
+        if !is_foreign && is_new {
             // A server that has never been in a whole group follows whoever leads.
             return Verdict::Take;
         }
@@ -260,7 +280,10 @@ impl ForeignPeers {
             return;
         }
 
-        let advice = if extends_hub && !are_adoptable(cx.meta.assignments()) {
+        let advice = if cx.meta_members().contains(&leader) {
+            "it or this server has started on an empty or a wrong volume. Keep this directory, \
+             which may have the last copy of its streams, and see docs/runbook.md#foreign_cluster"
+        } else if extends_hub && !are_adoptable(cx.meta.assignments()) {
             "the hub takes over only streams with one replica in files, so remove the connection"
         } else if extends_hub {
             "connect the system account of every server of this cluster to the hub"
