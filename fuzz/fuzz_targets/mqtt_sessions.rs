@@ -14,7 +14,7 @@ use nats_server::connections::mqtt::sessions::{
     Subscribe, Takeover, Work,
 };
 use parser::mqtt::{PacketId, QoS};
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 
 /// Steps of one run.
 const MAX_STEPS: usize = 400;
@@ -123,6 +123,7 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
                         Outcome::Subscribed { .. } | Outcome::Retained { .. } => {
                             State::TakesRetained
                         }
+                        Outcome::AckFloors(_) => continue,
                         _ => {
                             gone.push(connection);
                             continue;
@@ -163,6 +164,7 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
                         leave(u)?
                     }
                     State::Idle if u.ratio(1, 5)? => Work::AckedRetained(vec![step]),
+                    State::Idle if u.ratio(1, 5)? => Work::AckFloors([step].into()),
                     State::Idle => {
                         connections[at].1 = State::Waits;
                         wish(u)?
@@ -198,49 +200,68 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
 }
 
 fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
-    let mut deliveries = Deliveries::new(u.int_in_range(1..=5)?, u.arbitrary()?);
-    let (mut open, mut ids) = (Vec::new(), HashSet::new());
+    let mut deliveries =
+        Deliveries::new(u.int_in_range(1..=5)?, u.arbitrary()?).resumable(u.arbitrary()?);
+    let mut is_writing = false;
+    let mut open: Vec<PacketId> = Vec::new();
+    let mut ids: HashMap<PacketId, DeliveryId> = HashMap::new();
     for step in 0..MAX_STEPS {
         if u.is_empty() {
             break;
         }
         let source =
             DeliveryId { consumer: u.int_in_range(0..=2)?, sequence: u.int_in_range(1..=9)? };
+        let qos = *u.choose(&[QoS::AtLeastOnce, QoS::ExactlyOnce])?;
         let waiting = QueuedPublish {
-            packet: vec![0; 8],
+            packet: vec![source.consumer as u8, source.sequence as u8, 0, 0, 0, 0, 0, 0],
             id_at: 2,
+            qos,
             expires_at: None,
             expiry_at: None,
             retained: None,
         };
-        match u.int_in_range(0..=7)? {
-            0..=2 => match deliveries.offer(source, 1, b"$JS.ACK.x") {
+        match u.int_in_range(0..=8)? {
+            0..=2 => match deliveries.offer(source, qos, 1, b"$JS.ACK.x") {
+                // A message with a held id is repeated under that.
+                Offer::Send(id) if ids.get(&id) == Some(&source) => {}
                 Offer::Send(id) => {
-                    assert!(ids.insert(id), "an id that is in use");
+                    assert!(ids.insert(id, source).is_none(), "an id that is in use");
                     open.push(id);
                 }
-                Offer::Wait => deliveries.wait(source, b"$JS.ACK.x", waiting),
+                Offer::Wait => _ = deliveries.wait(source, b"$JS.ACK.x", waiting),
                 Offer::Known => {}
             },
             3 => {
                 let message = (source.consumer, source.sequence);
-                let retained = bool::arbitrary(u)?.then_some((message, QoS::ExactlyOnce));
+                let retained = bool::arbitrary(u)?.then_some(message);
                 assert!(deliveries.wait_retained(QueuedPublish { retained, ..waiting }));
             }
             4 | 5 if !open.is_empty() => {
                 let id = open.swap_remove(step % open.len());
                 open.retain(|other| *other != id);
-                deliveries.acked(id);
+                assert!(deliveries.ended(id).is_some(), "a packet that was sent");
                 ids.remove(&id);
             }
             6 => deliveries.abandon(source.consumer),
+            7 if is_writing => {
+                deliveries.confirm_write();
+                is_writing = false;
+            }
+            7 => {
+                is_writing = deliveries.take_due_write();
+                if is_writing {
+                    deliveries.begin_write();
+                }
+            }
             _ => {
                 let mut out = Vec::new();
                 while deliveries.take_waiting(&mut out, 0) {}
                 for packet in out.chunks(8) {
                     let id = PacketId::new(u16::from_be_bytes([packet[2], packet[3]]));
                     let id = id.expect("an id was written");
-                    assert!(ids.insert(id), "an id that is in use");
+                    let source =
+                        DeliveryId { consumer: packet[0].into(), sequence: packet[1].into() };
+                    assert!(ids.insert(id, source).is_none(), "an id that is in use");
                     open.push(id);
                 }
             }

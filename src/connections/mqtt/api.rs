@@ -153,6 +153,11 @@ pub(crate) fn delete_message(stream: &str, sequence: u64) -> Request {
     request("MD", format!("STREAM.MSG.DELETE.{stream}"), body)
 }
 
+/// The header of a message that must follow this sequence on its subject; 0 for the first.
+pub(crate) fn expect_last(sequence: u64) -> Vec<u8> {
+    format!("NATS/1.0\r\nNats-Expected-Last-Subject-Sequence:{sequence}\r\n\r\n").into()
+}
+
 /// Stores the record of a session. A non-zero `expected` must be the sequence of its last record.
 pub(crate) fn save_session(
     session: IdHash,
@@ -160,12 +165,7 @@ pub(crate) fn save_session(
     expected: u64,
     record: Vec<u8>,
 ) -> Request {
-    let header = match expected {
-        0 => Vec::new(),
-        sequence => {
-            format!("NATS/1.0\r\nNats-Expected-Last-Subject-Sequence:{sequence}\r\n\r\n").into()
-        }
-    };
+    let header = if expected == 0 { Vec::new() } else { expect_last(expected) };
     Request {
         kind: "SP",
         session: Some(session),
@@ -254,6 +254,14 @@ pub(crate) struct StreamState {
     pub last_seq: u64,
 }
 
+/// The part of a consumer's ack floor that MQTT uses.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct AckFloor {
+    /// The stream sequence up to which all messages are acknowledged.
+    pub stream_seq: u64,
+}
+
 /// The other replicas of a stream.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
@@ -276,6 +284,8 @@ pub(crate) struct ApiResponse {
     pub config: Option<serde_json::Value>,
     /// Whether somebody listens to a consumer.
     pub push_bound: bool,
+    /// The ack floor of a consumer.
+    pub ack_floor: Option<AckFloor>,
     /// The state of a stream.
     pub state: Option<StreamState>,
     cluster: Option<Cluster>,

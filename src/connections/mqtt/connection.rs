@@ -41,6 +41,7 @@ pub(super) const TIMER_WRITES: u8 = 23;
 const TIMER_TAKEOVER: u8 = 24;
 pub(super) const TIMER_HELD: u8 = 25;
 pub(super) const TIMER_PUBRELS: u8 = 26;
+pub(super) const TIMER_UNCLAIMED: u8 = 27;
 
 /// A connection whose session is taken over closes once it has been silent for this long.
 const TAKEOVER_SILENCE_MS: u64 = 5;
@@ -66,6 +67,8 @@ pub enum Event {
     PubrelQueued(PacketId, Option<Box<[u8]>>),
     /// JetStream has confirmed an acknowledgement that a PUBREL waited for.
     AckConfirmed,
+    /// Packets wait for their ids to be stored.
+    StoreIds,
     /// A JetStream response that the connection must act on.
     Answer {
         /// The kind of request, such as `receiver::STORED`.
@@ -124,7 +127,7 @@ pub(super) struct ClientProfile {
     keep_alive_ms: u64,
     pub will: Option<Box<Will>>,
     pub receive_maximum: u16,
-    max_packet_bytes: usize,
+    pub max_packet_bytes: usize,
     /// The server assigned the client id.
     assigned: bool,
     pub names: Arc<Names>,
@@ -170,6 +173,9 @@ pub struct Connection {
     pub(super) holds_live: bool,
     /// A snapshot of retained messages is loaded, and its end is not reported yet.
     pub(super) has_snapshots: bool,
+    /// The stream sequence of the stored packet ids, or 0; `None` unless the connection has the
+    /// session.
+    pub(super) ids_sequence: Option<u64>,
     /// The request that JetStream must have confirmed at the next timer check; `None` if the timer
     /// is not armed.
     awaited: Option<u32>,
@@ -207,6 +213,7 @@ impl Connection {
             has_no_local: false,
             holds_live: false,
             has_snapshots: false,
+            ids_sequence: None,
             awaited: None,
             draining: None,
             has_disconnected: false,
@@ -556,6 +563,7 @@ impl Connection {
             Event::Outcome(outcome) => self.outcome(io, outcome),
             Event::PubrelQueued(id, ack) => self.send_pubrels(context, io, ack.map(|it| (id, it))),
             Event::AckConfirmed => self.send_pubrels(context, io, None),
+            Event::StoreIds => self.store_ids(context, io),
             Event::Answer { what, id, response } => {
                 let mut own = TrafficBatch::default();
                 self.replied(context, &mut own, io, what, id, &response);
@@ -567,11 +575,12 @@ impl Connection {
 
     fn outcome(&mut self, io: &mut Io<'_>, outcome: Outcome) {
         match outcome {
-            Outcome::Connected { present, restored, retained } => {
+            Outcome::Connected { present, restored, retained, ids } => {
                 self.connected(io, present);
                 // Send CONNACK first: other threads write to the client as soon as it has
                 // subscriptions.
                 io.hand_over_now();
+                self.resume_ids(io, ids, &restored);
                 self.restore(io, restored, retained);
                 io.resume();
             }
@@ -591,6 +600,7 @@ impl Connection {
                 self.fail(io, ClosedState::ProtocolViolation, reason, &text);
             }
             Outcome::Superseded => {
+                self.ids_sequence = None;
                 if let Some(peer) = &mut self.peer {
                     peer.will = None;
                 }
@@ -604,6 +614,7 @@ impl Connection {
                 self.retained(io, messages, done, has_failed)
             }
             Outcome::Unsubscribed(_) => self.unsubscribed(io),
+            Outcome::AckFloors(floors) => self.release_unclaimed(io, &floors),
         }
     }
 
@@ -611,13 +622,9 @@ impl Connection {
         let shared = self.shared().clone();
         let Some(peer) = &self.peer else { return };
         let limit = peer.receive_maximum.min(self.service.max_ack_pending());
-        let version = peer.version;
-        let hash = peer.hash;
         let reactors = self.service.reactors.clone();
         let queues = self.service.queues(self.client.account());
-        let session =
-            Session::new(shared, reactors, version, hash, peer.max_packet_bytes, limit, queues);
-        self.session = Some(session);
+        self.session = Some(Session::new(shared, reactors, peer, limit, queues));
         self.stage = MqttPhase::Open;
         if peer.keep_alive_ms > 0 {
             io.arm(TIMER_KEEP_ALIVE, peer.keep_alive_ms);
@@ -705,6 +712,7 @@ impl Connection {
             TIMER_WRITES => self.request_subscription(io),
             TIMER_HELD => self.retry_held(context, io),
             TIMER_PUBRELS => self.check_pubrels(context, io),
+            TIMER_UNCLAIMED => self.check_unclaimed(),
             TIMER_TAKEOVER => self.takeover_timer(io),
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
         }
@@ -803,6 +811,7 @@ impl Connection {
             leave.has_staged = self.staged.is_used;
             if session.has_deliveries() && !leave.ends {
                 leave.retained = session.deliveries().retained.progress();
+                self.store_last_ids(context, io);
             }
             // As in the Go server, a 3.1.1 client's will is not sent when a new connection replaces
             // it.

@@ -3,21 +3,25 @@
 //! An engine without sockets: JetStream's thread offers messages, and the connection's reactor
 //! reports the client's acknowledgements. It lives as long as the connection. Messages still
 //! unacknowledged at the end are returned to JetStream, which redelivers them when the client is
-//! back, so an offline session needs no state here.
+//! back.
 //!
-//! The packet id of a message is derived from its consumer and stream sequence. A message that is
-//! resent after a restart, or by another server of this implementation, therefore keeps its id, and
-//! a client that has already received it with QoS 2 recognises the duplicate.
+//! A message prefers a packet id that is derived from its consumer and stream sequence, and takes
+//! the next free one if that is in use. With QoS 2 a client recognises a duplicate by its id, so a
+//! resumable session stores these ids before it sends the packets. Its driver asks
+//! [`Deliveries::take_due_write`] after [`Deliveries::wait`] and [`Deliveries::take_waiting`].
 //!
-//! Invariants: an id belongs to one packet at a time; packets queued because the client's in-flight
-//! window is full are sent in order as it acknowledges.
+//! Invariants: an id belongs to one message at a time, and with QoS 2 until its PUBCOMP on whatever
+//! connection; queued packets are sent in order.
 
+use super::deferred::Deferred;
+use super::held_ids::{AckFloors, HeldIds};
 use super::message::seconds_left;
 use super::packet_ids::PacketIds;
 use super::pending_retained::{MessageId, Tracker};
 use super::pubrel_queue::PubrelQueue;
 use parser::mqtt::{PacketId, QoS};
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -31,17 +35,32 @@ const ASSURED_WAITING_BYTES: usize = 256 * 1024;
 const MAX_ACCOUNT_BYTES: usize = 64 * 1024 * 1024;
 /// About what a queued packet takes besides its bytes: its entries and its ack subject.
 const WAITING_OVERHEAD_BYTES: usize = 256;
+/// A resumable session gets no message while so many PUBCOMPs are missing. The window of 3.1.1 does
+/// not count their ids, but every write has them.
+const MAX_RELEASING: usize = 8_192;
 
 /// Identifies a JetStream delivery by consumer and stream sequence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct DeliveryId {
-    /// A hash of the consumer's name.
+    /// A hash of the consumer's name; for a retained message, the id of its snapshot.
     pub consumer: u64,
     /// The stream sequence.
     pub sequence: u64,
 }
 
 impl DeliveryId {
+    pub(super) fn all_of(consumer: u64) -> RangeInclusive<DeliveryId> {
+        DeliveryId { consumer, sequence: 0 }..=DeliveryId { consumer, sequence: u64::MAX }
+    }
+
+    pub(super) fn of_retained((consumer, sequence): MessageId) -> DeliveryId {
+        DeliveryId { consumer, sequence }
+    }
+
+    fn as_retained(self) -> MessageId {
+        (self.consumer, self.sequence)
+    }
+
     /// The message's preferred packet id, used unless it is taken.
     fn first_id(self) -> u16 {
         let place = self.consumer.wrapping_add(self.sequence) % u64::from(u16::MAX);
@@ -58,6 +77,8 @@ struct Sent {
     ack: Box<[u8]>,
     /// The subscription that the packet was sent for has ended.
     abandoned: bool,
+    /// The packet is still in [`Deferred`].
+    is_deferred: bool,
 }
 
 /// A QoS 2 message between the client's PUBREC and its PUBCOMP.
@@ -68,23 +89,30 @@ struct Releasing {
     ack: Box<[u8]>,
 }
 
-/// An encoded PUBLISH packet that waits for room in the in-flight window.
+/// An encoded PUBLISH packet that cannot be sent yet.
 pub struct QueuedPublish {
     /// The whole packet.
     pub packet: Vec<u8>,
     /// The offset of the packet id in `packet`.
     pub id_at: usize,
+    /// The QoS in `packet`.
+    pub qos: QoS,
     /// When the message expires, in milliseconds since the epoch.
     pub expires_at: Option<u64>,
     /// The offset of the expiry interval in `packet`, if it has one.
     pub expiry_at: Option<usize>,
-    /// For a retained message of a session that can be resumed: which one it is, and its QoS.
-    pub retained: Option<(MessageId, QoS)>,
+    /// For a retained message of a session that can be resumed: which one it is.
+    pub retained: Option<MessageId>,
 }
 
 impl QueuedPublish {
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.packet.len() + WAITING_OVERHEAD_BYTES
+    }
+
+    /// The message in a packet from this source; `None` for a retained one without a snapshot.
+    fn message(&self, source: Option<DeliveryId>) -> Option<DeliveryId> {
+        source.or(self.retained.map(DeliveryId::of_retained))
     }
 
     /// Appends the packet with its id, and with what is left of its expiry interval.
@@ -108,19 +136,27 @@ pub struct AccountQueues(Arc<AtomicUsize>);
 
 /// The bytes of one connection's queue. They count for its account until this is dropped.
 #[derive(Default)]
-struct QueuedBytes {
+pub(super) struct QueuedBytes {
     own: usize,
     account: AccountQueues,
 }
 
 impl QueuedBytes {
-    fn has_room_for(&self, bytes: usize) -> bool {
+    pub(super) fn within(account: AccountQueues) -> QueuedBytes {
+        QueuedBytes { own: 0, account }
+    }
+
+    pub(super) fn get(&self) -> usize {
+        self.own
+    }
+
+    pub(super) fn has_room_for(&self, bytes: usize) -> bool {
         let is_spent = self.account.0.load(Ordering::Relaxed) + bytes > MAX_ACCOUNT_BYTES;
         let limit = if is_spent { ASSURED_WAITING_BYTES } else { MAX_WAITING_BYTES };
         self.own + bytes <= limit
     }
 
-    fn set(&mut self, bytes: usize) {
+    pub(super) fn set(&mut self, bytes: usize) {
         // Wraps around to subtract.
         self.account.0.fetch_add(bytes.wrapping_sub(self.own), Ordering::Relaxed);
         self.own = bytes;
@@ -138,7 +174,7 @@ impl Drop for QueuedBytes {
 pub enum Offer {
     /// Send it with this id.
     Send(PacketId),
-    /// The window is full: pass the packet to [`Deliveries::wait`].
+    /// It cannot be sent yet: pass the packet to [`Deliveries::wait`].
     Wait,
     /// Nothing: the client already has it, or it is already queued.
     Known,
@@ -151,7 +187,13 @@ pub struct Deliveries {
     /// The number of entries in `sent` whose subscription has ended.
     abandoned: usize,
     releasing: BTreeMap<PacketId, Releasing>,
-    /// The keys of `sent` and `releasing`.
+    /// The QoS 2 messages in `sent` and `releasing`, if the session is resumable, and those of
+    /// earlier connections.
+    held: HeldIds,
+    /// An id has left `held` since the last write began.
+    has_freed: bool,
+    deferred: Deferred,
+    /// The ids in `sent`, `releasing` and `held`.
     used: PacketIds,
     /// The messages in `sent` and `releasing` that have not got their preferred id.
     displaced: BTreeMap<DeliveryId, PacketId>,
@@ -169,6 +211,8 @@ pub struct Deliveries {
     /// MQTT 5 rules: a packet counts until its final acknowledgement, and is sent only once per
     /// connection.
     strict: bool,
+    /// The session outlasts the connection.
+    is_resumable: bool,
     /// Queued packets are being handed over to the socket; later ones must not overtake them.
     catching_up: bool,
     last_own: u16,
@@ -184,7 +228,20 @@ impl Deliveries {
     /// Counts the queued packets together with those of the account's other connections.
     #[must_use]
     pub fn within(self, account: AccountQueues) -> Deliveries {
-        Deliveries { waiting_bytes: QueuedBytes { own: 0, account }, ..self }
+        let deferred = Deferred::within(account.clone());
+        Deliveries { waiting_bytes: QueuedBytes::within(account), deferred, ..self }
+    }
+
+    /// Sets whether the session outlasts the connection, so that ids with QoS 2 must be stored.
+    #[must_use]
+    pub fn resumable(self, is_resumable: bool) -> Deliveries {
+        Deliveries { is_resumable, ..self }
+    }
+
+    /// Reserves the ids that earlier connections have stored. Call it before any offer.
+    pub(super) fn resume(&mut self, held: HeldIds) {
+        held.iter().for_each(|(_, id)| self.used.insert(id));
+        self.held = held;
     }
 
     /// Changes the limit of unacknowledged packets.
@@ -192,7 +249,7 @@ impl Deliveries {
         self.limit = usize::from(limit).max(1);
     }
 
-    /// Whether the client must acknowledge a packet before it is sent more.
+    /// Whether the client or JetStream must acknowledge something before a packet gets an id.
     fn is_full(&self) -> bool {
         let open = if self.strict {
             self.sent.len() + self.releasing.len()
@@ -200,6 +257,57 @@ impl Deliveries {
             self.sent.len() - self.abandoned
         };
         open >= self.limit
+            || (self.is_resumable && self.releasing.len() >= MAX_RELEASING)
+            || self.deferred.is_full()
+    }
+
+    /// Whether consumers should keep their messages until the held ids are stored.
+    pub(super) fn is_backed_up(&self) -> bool {
+        self.deferred.bytes() > ASSURED_WAITING_BYTES
+    }
+
+    fn must_defer(&self, qos: QoS) -> bool {
+        (self.is_resumable && qos == QoS::ExactlyOnce) || !self.deferred.is_empty()
+    }
+
+    /// The id to send a message with, or `None` if it must wait for one.
+    fn id_for(&self, message: Option<DeliveryId>) -> Option<PacketId> {
+        let Some(message) = message else {
+            return self.used.next_free(self.last_own.wrapping_add(1));
+        };
+        match self.held.id_of(message) {
+            Some(id) => (!self.sent.contains_key(&id)).then_some(id),
+            None => self.used.next_free(message.first_id()),
+        }
+    }
+
+    /// The ids under which `sent` or `releasing` may have a message.
+    fn possible_ids(&self, source: DeliveryId) -> [Option<PacketId>; 2] {
+        [PacketId::new(source.first_id()), self.displaced.get(&source).copied()]
+    }
+
+    /// The message that has this id, if that is known.
+    pub(super) fn message_of(&self, id: PacketId) -> Option<DeliveryId> {
+        self.held
+            .message_of(id)
+            .or_else(|| self.sent.get(&id).and_then(|it| it.source))
+            .or_else(|| self.releasing.get(&id).and_then(|it| it.source))
+    }
+
+    /// The QoS to send a message with. A SUBSCRIBE may have changed `granted` since an earlier
+    /// attempt, but only a stored id may have QoS 2, and only a PUBREL frees it.
+    pub(super) fn qos_for(&self, message: DeliveryId, granted: QoS) -> QoS {
+        let has_it = |id: &PacketId| self.sent.get(id).is_some_and(|it| it.source == Some(message));
+        if self.held.id_of(message).is_some() {
+            QoS::ExactlyOnce
+        } else if self.is_resumable
+            && granted == QoS::ExactlyOnce
+            && self.possible_ids(message).iter().flatten().any(has_it)
+        {
+            QoS::AtLeastOnce
+        } else {
+            granted
+        }
     }
 
     /// Enters an id that `sent` or `releasing` has got into `used` and `displaced`.
@@ -210,11 +318,11 @@ impl Deliveries {
         }
     }
 
-    /// Undoes [`Deliveries::index`], as far as neither `sent` nor `releasing` needs it.
+    /// Undoes [`Deliveries::index`], as far as none of `sent`, `releasing` and `held` needs it.
     fn unindex(&mut self, id: PacketId, source: Option<DeliveryId>) {
         let sent = self.sent.get(&id).map(|it| it.source);
         let releasing = self.releasing.get(&id).map(|it| it.source);
-        if sent.is_none() && releasing.is_none() {
+        if sent.is_none() && releasing.is_none() && self.held.message_of(id).is_none() {
             self.used.remove(id);
         }
         if ![sent, releasing].contains(&Some(source))
@@ -237,13 +345,15 @@ impl Deliveries {
 
     /// Decides what to do with a message that JetStream delivers for the `deliveries`th time, with
     /// the ack subject `ack`.
-    pub fn offer(&mut self, source: DeliveryId, deliveries: u64, ack: &[u8]) -> Offer {
-        if deliveries > 1 {
-            let ids = [PacketId::new(source.first_id()), self.displaced.get(&source).copied()];
+    pub fn offer(&mut self, source: DeliveryId, qos: QoS, deliveries: u64, ack: &[u8]) -> Offer {
+        // A kill can reset the count of a message that the client has got.
+        if deliveries > 1 || self.held.id_of(source).is_some() {
+            let ids = self.possible_ids(source);
             for id in ids.into_iter().flatten() {
                 if let Some(sent) = self.sent.get_mut(&id).filter(|it| it.source == Some(source)) {
                     sent.ack = ack.into();
-                    return if self.strict { Offer::Known } else { Offer::Send(id) };
+                    let is_repeated = !self.strict && !sent.is_deferred;
+                    return if is_repeated { Offer::Send(id) } else { Offer::Known };
                 }
             }
             if let Some(waiting) = self.waiting_acks.get_mut(&source) {
@@ -256,10 +366,10 @@ impl Deliveries {
             }
         }
 
-        if self.is_full() || !self.waiting.is_empty() || self.catching_up {
+        if self.is_full() || !self.waiting.is_empty() || self.catching_up || self.must_defer(qos) {
             return Offer::Wait;
         }
-        match self.used.next_free(source.first_id()) {
+        match self.id_for(Some(source)) {
             Some(id) => {
                 self.send(id, Some(source), ack.into());
                 Offer::Send(id)
@@ -269,7 +379,24 @@ impl Deliveries {
     }
 
     fn send(&mut self, id: PacketId, source: Option<DeliveryId>, ack: Box<[u8]>) {
-        self.sent.insert(id, Sent { source, ack, abandoned: false });
+        self.sent.insert(id, Sent { source, ack, abandoned: false, is_deferred: false });
+        self.index(id, source);
+        self.check_invariants();
+    }
+
+    /// Like [`Deliveries::send`], but keeps the packet until the held ids are stored.
+    fn defer(
+        &mut self,
+        id: PacketId,
+        source: Option<DeliveryId>,
+        ack: Box<[u8]>,
+        packet: QueuedPublish,
+    ) {
+        if let Some(message) = packet.message(source).filter(|_| packet.qos == QoS::ExactlyOnce) {
+            self.held.insert(message, id);
+        }
+        self.deferred.push(id, packet);
+        self.sent.insert(id, Sent { source, ack, abandoned: false, is_deferred: true });
         self.index(id, source);
         self.check_invariants();
     }
@@ -285,56 +412,112 @@ impl Deliveries {
     }
 
     /// Queues a packet after [`Offer::Wait`]. No acknowledgement may come between the two calls: it
-    /// could be the last.
-    pub fn wait(&mut self, source: DeliveryId, ack: &[u8], waiting: QueuedPublish) {
+    /// could be the last. Returns its id if it waits only for the held ids to be stored.
+    pub fn wait(
+        &mut self,
+        source: DeliveryId,
+        ack: &[u8],
+        waiting: QueuedPublish,
+    ) -> Option<PacketId> {
+        if self.must_defer(waiting.qos)
+            && self.waiting.is_empty()
+            && !self.is_full()
+            && let Some(id) = self.id_for(Some(source))
+        {
+            self.defer(id, Some(source), ack.into(), waiting);
+            return Some(id);
+        }
         if self.has_room_for(&waiting) && self.waiting_acks.insert(source, ack.into()).is_none() {
             self.push(Some(source), waiting);
         }
+        None
     }
 
     /// Queues a retained message for [`Deliveries::take_waiting`]. Returns `false` if the queue is
     /// full.
-    pub fn wait_retained(&mut self, mut waiting: QueuedPublish) -> bool {
+    pub fn wait_retained(&mut self, waiting: QueuedPublish) -> bool {
+        if let Some(message) = waiting.retained
+            && let Some(id) = self.held.id_of(DeliveryId::of_retained(message))
+            && self.releasing.get(&id).is_some_and(|it| it.source.is_some())
+        {
+            // A server that got the PUBREC was killed before it stored its progress.
+            self.retained.settle(message);
+            return true;
+        }
+
         if !self.has_room_for(&waiting) {
             return false;
         }
-        if let Some((message, _)) = waiting.retained {
+        if let Some(message) = waiting.retained {
             self.retained.queued(message);
-            if self.retained.held_id(message).is_some() {
-                // Its delivery has begun [MQTT-4.3.3-7].
-                waiting.expires_at = None;
-            }
         }
         self.push(None, waiting);
         true
     }
 
     /// Records that all retained messages of a snapshot are queued. Returns the ids to send a
-    /// PUBREL for: their messages are gone, and the client would discard the next with such an id.
+    /// PUBREL for, because their messages are gone.
     pub(super) fn snapshot_loaded(&mut self, snapshot: u64) -> Vec<PacketId> {
-        let mut released = Vec::new();
-        for (message, id) in self.retained.loaded(snapshot) {
-            if self.used.next_free(id.get()) == Some(id) {
-                self.release(id, b"");
-                self.retained.sent(message, id, true);
-                released.push(id);
-            } else {
-                self.retained.settle(message);
-            }
-        }
-        released
+        let mut gone: Vec<(DeliveryId, PacketId)> = self.held.of(snapshot).collect();
+        gone.retain(|(it, id)| {
+            !self.is_claimed(*it, *id) && !self.retained.knows(it.as_retained())
+        });
+        self.retained.loaded(snapshot);
+        self.begin_releases(gone)
     }
 
-    /// The preferred packet id of a queued retained message.
-    fn retained_id(&self, waiting: &QueuedPublish) -> u16 {
-        let Some((message, _)) = waiting.retained else { return self.last_own.wrapping_add(1) };
-        let derived = DeliveryId { consumer: message.0, sequence: message.1 }.first_id();
-        self.retained.held_id(message).map_or(derived, PacketId::get)
+    /// The ids of earlier connections for which neither the message nor a PUBREL has come.
+    pub(super) fn unclaimed(&self) -> Vec<(DeliveryId, PacketId)> {
+        self.held.iter().filter(|(message, id)| !self.is_claimed(*message, *id)).collect()
+    }
+
+    /// Returns the unclaimed ids to send a PUBREL for, because their messages cannot come again.
+    pub(super) fn release_unclaimed(&mut self, floors: &AckFloors) -> Vec<PacketId> {
+        let mut gone = self.unclaimed();
+        gone.retain(|(it, _)| floors.get(&it.consumer).is_some_and(|floor| it.sequence <= *floor));
+        self.begin_releases(gone)
+    }
+
+    fn is_claimed(&self, message: DeliveryId, id: PacketId) -> bool {
+        self.sent.contains_key(&id)
+            || self.releasing.contains_key(&id)
+            || self.waiting_acks.contains_key(&message)
+            || self.retained.is_open(message.as_retained())
+    }
+
+    fn begin_releases(&mut self, held: Vec<(DeliveryId, PacketId)>) -> Vec<PacketId> {
+        for (message, id) in &held {
+            self.begin_release(*id, Some(*message));
+        }
+        held.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Returns `true` once for each call of [`Deliveries::begin_write`] that must follow.
+    pub fn take_due_write(&mut self) -> bool {
+        self.deferred.take_due_write()
+    }
+
+    /// Returns the held ids to store. Call [`Deliveries::confirm_write`] when they are durable.
+    pub fn begin_write(&mut self) -> Vec<u8> {
+        self.deferred.begin_write();
+        self.has_freed = false;
+        self.held.encode()
+    }
+
+    /// Lets [`Deliveries::take_waiting`], which must follow, send the packets of the stored ids.
+    pub fn confirm_write(&mut self) {
+        self.deferred.confirm_write();
+    }
+
+    /// The held ids to store at the end of the connection, if some of the stored ones are free.
+    pub(super) fn last_write(&self) -> Option<Vec<u8>> {
+        (self.has_freed && !self.deferred.is_writing()).then(|| self.held.encode())
     }
 
     /// Whether a retained message is queued.
     pub fn has_waiting_retained(&self) -> bool {
         self.waiting.len() > self.waiting_acks.len()
+            || self.deferred.packets().any(|packet| packet.retained.is_some())
     }
 
     /// Returns the ack subjects of the messages that [`Deliveries::take_waiting`] found expired.
@@ -342,35 +525,46 @@ impl Deliveries {
         std::mem::take(&mut self.expired)
     }
 
-    /// Appends the queued packets that now fit the window. Hand them over and call again until it
+    /// Appends the queued packets that can now be sent. Hand them over and call again until it
     /// returns `false`; until then, new messages queue behind them. `now` is in milliseconds since
     /// the epoch.
     pub fn take_waiting(&mut self, out: &mut Vec<u8>, now: u64) -> bool {
         let before = out.len();
+        while let Some((id, packet)) = self.deferred.pop() {
+            if let Some(sent) = self.sent.get_mut(&id) {
+                sent.is_deferred = false;
+            }
+            packet.put(id, now, out);
+        }
+
         while !self.is_full()
             && let Some((source, next)) = self.waiting.front()
-            && let Some(id) = self
-                .used
-                .next_free(source.map_or_else(|| self.retained_id(next), DeliveryId::first_id))
+            && let Some(id) = self.id_for(next.message(*source))
             && let Some((source, waiting)) = self.waiting.pop_front()
         {
             self.waiting_bytes.set(self.waiting_bytes.own - waiting.bytes());
             let ack = source.and_then(|source| self.waiting_acks.remove(&source));
-            if waiting.expires_at.is_some_and(|at| at <= now) {
+            // The delivery of a message with a held id has begun [MQTT-4.3.3-7].
+            if waiting.expires_at.is_some_and(|at| at <= now) && self.held.message_of(id).is_none()
+            {
                 self.expired.extend(ack);
-                if let Some((message, _)) = waiting.retained {
+                if let Some(message) = waiting.retained {
                     self.retained.settle(message);
                 }
                 continue;
             }
 
-            if let Some((message, qos)) = waiting.retained {
-                self.retained.sent(message, id, qos == QoS::ExactlyOnce);
+            if let Some(message) = waiting.retained {
+                self.retained.sent(message, id);
             } else if source.is_none() {
                 self.last_own = id.get();
             }
-            waiting.put(id, now, out);
-            self.send(id, source, ack.unwrap_or_default());
+            if self.must_defer(waiting.qos) {
+                self.defer(id, source, ack.unwrap_or_default(), waiting);
+            } else {
+                waiting.put(id, now, out);
+                self.send(id, source, ack.unwrap_or_default());
+            }
         }
 
         if self.waiting.is_empty() {
@@ -380,60 +574,109 @@ impl Deliveries {
         self.catching_up
     }
 
-    /// Handles a PUBACK, or the client's refusal of a PUBLISH. Returns the JetStream ack subject,
-    /// which may be empty, or `None` for an id that is not in use.
-    pub fn acked(&mut self, id: PacketId) -> Option<Box<[u8]>> {
+    /// Removes a packet from `sent`. The caller must free its id, or begin to release it.
+    fn take_sent(&mut self, id: PacketId) -> Option<Sent> {
         let sent = self.sent.remove(&id)?;
         self.retained.answered(id);
         self.abandoned -= usize::from(sent.abandoned);
+        if sent.is_deferred {
+            self.deferred.remove(id);
+        }
+        Some(sent)
+    }
+
+    /// Handles a PUBACK. Returns the JetStream ack subject, which may be empty, or `None` for an id
+    /// that awaits no PUBACK.
+    pub fn acked(&mut self, id: PacketId) -> Option<Box<[u8]>> {
+        // A packet that was sent twice is acknowledged twice, and its id may have moved on.
+        if self.held.message_of(id).is_some() { None } else { self.ended(id) }
+    }
+
+    /// Ends a delivery without a PUBREL, as when the client refuses it. Returns the JetStream ack
+    /// subject, which may be empty, or `None` if no packet was sent with this id.
+    pub fn ended(&mut self, id: PacketId) -> Option<Box<[u8]>> {
+        if !self.deferred.is_empty() && self.sent.get(&id).is_some_and(|sent| sent.is_deferred) {
+            return None;
+        }
+        let sent = self.take_sent(id)?;
+        self.has_freed |= self.held.remove(id);
         self.unindex(id, sent.source);
         self.check_invariants();
         Some(sent.ack)
     }
 
+    /// Whether a PUBREC needs no PUBREL of its own, because one is under way or the message is
+    /// still to be resent. One that overtook the message would make the client take it twice.
+    pub(super) fn ignores_pubrec(&self, id: PacketId) -> bool {
+        match self.sent.get(&id) {
+            Some(sent) => sent.is_deferred,
+            None => self.message_of(id).is_some(),
+        }
+    }
+
     /// Handles a PUBREC. Returns the JetStream ack subject, or `None` for an id that is not in use.
     pub fn received(&mut self, id: PacketId) -> Option<Box<[u8]>> {
-        let sent = self.sent.remove(&id);
-        self.retained.answered(id);
-        self.abandoned -= usize::from(sent.as_ref().is_some_and(|sent| sent.abandoned));
-        let (source, ack) = sent.map_or((None, None), |sent| (sent.source, Some(sent.ack)));
+        let message = self.message_of(id);
+        let ack = self.take_sent(id).map(|sent| sent.ack);
         // An unknown id may be from the client's last connection, which had at most one window.
         if ack.is_some() || self.releasing.len() < self.limit {
-            self.begin_release(id, source);
+            self.begin_release(id, message);
         }
         ack
     }
 
-    /// Records that the client has received a message under this id, perhaps on an earlier
-    /// connection. A redelivery must not reach it under another id, or after the PUBREL.
-    pub(super) fn was_received(&mut self, id: PacketId, source: DeliveryId) {
-        if self.sent.get(&id).is_some_and(|sent| sent.source == Some(source)) {
-            self.acked(id);
-        }
-        if self.waiting_acks.remove(&source).is_some() {
-            self.waiting.retain(|(other, _)| *other != Some(source));
-            self.waiting_bytes.set(self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum());
-        }
-        self.begin_release(id, Some(source));
-    }
-
-    /// Records the ack subject of a PUBREL that JetStream has delivered for sending.
-    pub fn release(&mut self, id: PacketId, ack: &[u8]) {
-        if self.retained.has_sent(id) {
-            // A server that got the PUBREC was killed before it stored its progress.
-            self.acked(id);
+    /// Takes a stored PUBREL that JetStream delivers with the ack subject `ack`. `message` is the
+    /// one that it names. Returns `false` if it must be acknowledged and not sent: it has outlasted
+    /// its PUBCOMP, and would release a later delivery.
+    pub(super) fn offer_pubrel(
+        &mut self,
+        id: PacketId,
+        message: Option<DeliveryId>,
+        ack: &[u8],
+    ) -> bool {
+        if let Some(message) = message {
+            // A retained message that is sent again has no source, and gets a PUBREL of its own.
+            let is_outdated = self.message_of(id).is_some_and(|other| other != message)
+                || self.held.id_of(message).is_some_and(|other| other != id)
+                || self.sent.get(&id).is_some_and(|sent| sent.source.is_none());
+            if is_outdated {
+                return false;
+            }
+            self.was_received(id, message);
         }
         self.releasing.entry(id).or_default().ack = ack.into();
         self.index(id, None);
         self.check_invariants();
+        true
     }
 
-    /// Handles a PUBCOMP. Returns the JetStream ack subject, or `None` for an id that is not being
-    /// released.
+    /// Records that the client has received a message under this id, perhaps on an earlier
+    /// connection. A redelivery must not reach it under another id, or after the PUBREL.
+    fn was_received(&mut self, id: PacketId, message: DeliveryId) {
+        self.take_sent(id);
+        let is_retained = self.retained.is_open(message.as_retained());
+        if is_retained {
+            self.retained.settle(message.as_retained());
+        }
+        if self.waiting_acks.remove(&message).is_some() || is_retained {
+            self.waiting.retain(|(source, waiting)| waiting.message(*source) != Some(message));
+            self.waiting_bytes.set(self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum());
+        }
+        self.begin_release(id, Some(message));
+    }
+
+    /// Handles a PUBCOMP. Returns the JetStream ack subject, or `None` if that ends no release.
     pub fn completed(&mut self, id: PacketId) -> Option<Box<[u8]>> {
+        if self.pubrels.contains(id) {
+            // The repeated PUBREL would release the next message with this id.
+            return None;
+        }
         let releasing = self.releasing.remove(&id)?;
+        // A PUBREL that names no message may have been for another one than the held id has.
+        if releasing.source.is_some() {
+            self.has_freed |= self.held.remove(id);
+        }
         self.unindex(id, releasing.source);
-        self.retained.answered(id);
         Some(releasing.ack)
     }
 
@@ -447,9 +690,7 @@ impl Deliveries {
             self.abandoned += 1;
         }
 
-        let its =
-            DeliveryId { consumer, sequence: 0 }..=DeliveryId { consumer, sequence: u64::MAX };
-        if self.waiting_acks.range(its).next().is_some() {
+        if self.waiting_acks.range(DeliveryId::all_of(consumer)).next().is_some() {
             self.waiting.retain(|(source, _)| !is_its(source));
             self.waiting_acks.retain(|source, _| source.consumer != consumer);
             self.waiting_bytes.set(self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum());
@@ -475,7 +716,7 @@ impl Deliveries {
         let all = released.chain(open.into_iter().map(|(_, ack)| ack)).collect();
 
         let empty = Deliveries { limit: self.limit, strict: self.strict, ..Deliveries::default() };
-        *self = empty.within(self.waiting_bytes.account.clone());
+        *self = empty.resumable(self.is_resumable).within(self.waiting_bytes.account.clone());
         all
     }
 
@@ -490,6 +731,10 @@ impl Deliveries {
             assert_eq!(self.waiting_bytes.own, waiting);
             assert!(self.sent.keys().all(|id| self.used.next_free(id.get()) != Some(*id)));
             assert!(self.displaced.len() <= self.sent.len() + self.releasing.len());
+            let deferred = self.sent.values().filter(|sent| sent.is_deferred);
+            assert_eq!(deferred.count(), self.deferred.packets().count());
+            let mut held = self.held.iter().take(128);
+            assert!(held.all(|(_, id)| self.used.next_free(id.get()) != Some(id)));
         }
     }
 }
@@ -500,6 +745,8 @@ mod tests {
 
     const FOO: u64 = 100;
     const BAR: u64 = 9_000;
+    /// It matters only to a resumable session.
+    const QOS: QoS = QoS::ExactlyOnce;
 
     fn at(consumer: u64, sequence: u64) -> DeliveryId {
         DeliveryId { consumer, sequence }
@@ -510,7 +757,14 @@ mod tests {
     }
 
     fn waiting(packet: Vec<u8>) -> QueuedPublish {
-        QueuedPublish { packet, id_at: 1, expires_at: None, expiry_at: None, retained: None }
+        QueuedPublish {
+            packet,
+            id_at: 1,
+            qos: QOS,
+            expires_at: None,
+            expiry_at: None,
+            retained: None,
+        }
     }
 
     fn sent(offer: Offer) -> PacketId {
@@ -523,42 +777,49 @@ mod tests {
     #[test]
     fn a_message_keeps_its_packet_id_over_a_restart() {
         let mut before = Deliveries::new(10, false);
-        let first = sent(before.offer(at(FOO, 7), 1, b"ack.1"));
-        assert_eq!(sent(before.offer(at(FOO, 7), 2, b"ack.2")), first, "while connected");
+        let first = sent(before.offer(at(FOO, 7), QOS, 1, b"ack.1"));
+        assert_eq!(sent(before.offer(at(FOO, 7), QOS, 2, b"ack.2")), first, "while connected");
         let mut after = Deliveries::new(10, false);
-        assert_eq!(sent(after.offer(at(FOO, 7), 2, b"ack.3")), first);
+        assert_eq!(sent(after.offer(at(FOO, 7), QOS, 2, b"ack.3")), first);
         assert_eq!(after.acked(first).as_deref(), Some(&b"ack.3"[..]));
         assert_eq!(after.acked(first), None);
-        assert_ne!(sent(after.offer(at(FOO, 8), 1, b"ack.4")), first, "the next one has another");
+        assert_ne!(
+            sent(after.offer(at(FOO, 8), QOS, 1, b"ack.4")),
+            first,
+            "the next one has another"
+        );
     }
 
     #[test]
     fn ids_in_use_are_passed_over() {
         let mut deliveries = Deliveries::new(u16::MAX, false);
-        let one = sent(deliveries.offer(at(FOO, 1), 1, b"a"));
+        let one = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"a"));
         // Another consumer whose message would have the same id.
-        let two = sent(deliveries.offer(at(FOO + 1, 0), 1, b"b"));
+        let two = sent(deliveries.offer(at(FOO + 1, 0), QOS, 1, b"b"));
         assert_eq!(two.get(), one.get() + 1);
         deliveries.received(one);
-        assert_eq!(sent(deliveries.offer(at(FOO + 2, u64::MAX), 1, b"c")).get(), two.get() + 1);
-        let last = sent(deliveries.offer(at(0, 65_534), 1, b"d"));
+        assert_eq!(
+            sent(deliveries.offer(at(FOO + 2, u64::MAX), QOS, 1, b"c")).get(),
+            two.get() + 1
+        );
+        let last = sent(deliveries.offer(at(0, 65_534), QOS, 1, b"d"));
         assert_eq!(last.get(), u16::MAX);
-        assert_eq!(sent(deliveries.offer(at(65_534, 0), 1, b"e")).get(), 1, "they go round");
+        assert_eq!(sent(deliveries.offer(at(65_534, 0), QOS, 1, b"e")).get(), 1, "they go round");
     }
 
     #[test]
     fn what_a_client_has_no_room_for_goes_out_when_it_answers() {
         let mut deliveries = Deliveries::new(1, false);
-        let first = sent(deliveries.offer(at(FOO, 1), 1, b"1"));
+        let first = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"1"));
         for sequence in [2, 3] {
-            assert_eq!(deliveries.offer(at(BAR, sequence), 1, b"x"), Offer::Wait);
+            assert_eq!(deliveries.offer(at(BAR, sequence), QOS, 1, b"x"), Offer::Wait);
             deliveries.wait(at(BAR, sequence), b"x", waiting(vec![sequence as u8, 0, 0]));
         }
-        assert_eq!(deliveries.offer(at(BAR, 2), 2, b"y"), Offer::Known);
+        assert_eq!(deliveries.offer(at(BAR, 2), QOS, 2, b"y"), Offer::Known);
         let mut out = Vec::new();
         assert!(!deliveries.take_waiting(&mut out, 0) && out.is_empty());
         deliveries.acked(first);
-        assert_eq!(deliveries.offer(at(FOO, 9), 1, b"z"), Offer::Wait, "others come first");
+        assert_eq!(deliveries.offer(at(FOO, 9), QOS, 1, b"z"), Offer::Wait, "others come first");
         assert!(deliveries.take_waiting(&mut out, 0));
         let [2, high, low] = out[..] else { panic!("{out:?}") };
         let second = id(u16::from_be_bytes([high, low]));
@@ -568,7 +829,7 @@ mod tests {
     #[test]
     fn packets_that_wait_take_bounded_memory() {
         let mut deliveries = Deliveries::new(1, false);
-        deliveries.offer(at(FOO, 1), 1, b"1");
+        deliveries.offer(at(FOO, 1), QOS, 1, b"1");
         for sequence in 2..100 {
             deliveries.wait(
                 at(FOO, sequence),
@@ -605,11 +866,15 @@ mod tests {
     #[test]
     fn exactly_once_goes_through_all_its_steps() {
         let mut deliveries = Deliveries::new(10, false);
-        let first = sent(deliveries.offer(at(FOO, 1), 1, b"publish"));
+        let first = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"publish"));
         assert_eq!(deliveries.received(first).as_deref(), Some(&b"publish"[..]));
-        assert_eq!(deliveries.offer(at(FOO, 1), 2, b"again"), Offer::Known, "the client has it");
-        deliveries.release(first, b"release.1");
-        deliveries.release(first, b"release.2");
+        assert_eq!(
+            deliveries.offer(at(FOO, 1), QOS, 2, b"again"),
+            Offer::Known,
+            "the client has it"
+        );
+        deliveries.offer_pubrel(first, None, b"release.1");
+        deliveries.offer_pubrel(first, None, b"release.2");
         assert_eq!(deliveries.completed(first).as_deref(), Some(&b"release.2"[..]));
         assert_eq!(deliveries.completed(first), None);
         assert_eq!(deliveries.received(id(99)), None, "an id that is not in use");
@@ -619,21 +884,21 @@ mod tests {
     #[test]
     fn in_mqtt_5_a_packet_is_sent_once_and_counts_to_the_end() {
         let mut deliveries = Deliveries::new(1, true);
-        let first = sent(deliveries.offer(at(FOO, 1), 1, b"1"));
-        assert_eq!(deliveries.offer(at(FOO, 1), 2, b"2"), Offer::Known);
+        let first = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"1"));
+        assert_eq!(deliveries.offer(at(FOO, 1), QOS, 2, b"2"), Offer::Known);
         deliveries.received(first);
-        assert_eq!(deliveries.offer(at(FOO, 2), 1, b"3"), Offer::Wait);
+        assert_eq!(deliveries.offer(at(FOO, 2), QOS, 1, b"3"), Offer::Wait);
         deliveries.completed(first);
-        assert!(matches!(deliveries.offer(at(FOO, 2), 1, b"3"), Offer::Send(_)));
+        assert!(matches!(deliveries.offer(at(FOO, 2), QOS, 1, b"3"), Offer::Send(_)));
     }
 
     #[test]
     fn ended_subscriptions_make_room_but_keep_their_ids() {
         let mut deliveries = Deliveries::new(1, false);
-        let first = sent(deliveries.offer(at(FOO, 1), 1, b"1"));
+        let first = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"1"));
         deliveries.wait(at(FOO, 2), b"2", waiting(vec![0; 3]));
         deliveries.abandon(FOO);
-        let second = sent(deliveries.offer(at(FOO, 1), 1, b"3"));
+        let second = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"3"));
         assert_ne!(first, second);
         assert_eq!(deliveries.acked(first).as_deref(), Some(&b""[..]), "nobody waits for it");
     }
@@ -641,11 +906,11 @@ mod tests {
     #[test]
     fn what_is_open_is_given_back_in_order() {
         let mut deliveries = Deliveries::new(3, false);
-        deliveries.offer(at(FOO, 5), 1, b"5");
-        deliveries.offer(at(BAR, 2), 1, b"2");
-        let third = sent(deliveries.offer(at(FOO, 3), 1, b"3"));
+        deliveries.offer(at(FOO, 5), QOS, 1, b"5");
+        deliveries.offer(at(BAR, 2), QOS, 1, b"2");
+        let third = sent(deliveries.offer(at(FOO, 3), QOS, 1, b"3"));
         deliveries.received(third);
-        deliveries.release(third, b"release");
+        deliveries.offer_pubrel(third, None, b"release");
         deliveries.wait_retained(waiting(vec![0; 3]));
         deliveries.wait(at(FOO, 6), b"6", waiting(vec![0; 3]));
         let open: Vec<Vec<u8>> = deliveries.give_back().into_iter().map(Vec::from).collect();
@@ -670,34 +935,115 @@ mod tests {
         for sequence in sequences {
             let message = (FOO, u64::from(*sequence));
             if !deliveries.retained.knows(message) {
-                let retained = Some((message, QoS::ExactlyOnce));
+                let retained = Some(message);
                 let packet = QueuedPublish { retained, ..waiting(vec![*sequence; 3]) };
                 assert!(deliveries.wait_retained(packet));
             }
         }
         let released = deliveries.snapshot_loaded(FOO);
+        (flush(deliveries), released)
+    }
+
+    /// Returns the packets that can be sent, after a write of the held ids if one is due.
+    fn flush(deliveries: &mut Deliveries) -> Vec<u8> {
         let mut out = Vec::new();
         deliveries.take_waiting(&mut out, 0);
-        (out, released)
+        if deliveries.take_due_write() {
+            deliveries.begin_write();
+            deliveries.confirm_write();
+        }
+        while deliveries.take_waiting(&mut out, 0) {}
+        out
+    }
+
+    /// The next connection of a session.
+    fn resumed(former: &Deliveries) -> Deliveries {
+        let mut next = Deliveries::new(4, false).resumable(true);
+        next.resume(former.held.clone());
+        next
+    }
+
+    /// Offers a message that must wait for a write, and returns its id.
+    fn deferred(deliveries: &mut Deliveries, source: DeliveryId, qos: QoS) -> u16 {
+        assert_eq!(deliveries.offer(source, qos, 1, b"ack"), Offer::Wait);
+        let packet = QueuedPublish { qos, ..waiting(vec![qos as u8; 3]) };
+        deliveries.wait(source, b"ack", packet).unwrap().get()
+    }
+
+    #[test]
+    fn a_packet_leaves_only_after_a_write_that_has_its_id() {
+        let mut deliveries = Deliveries::new(4, false).resumable(true);
+        assert_eq!(sent(deliveries.offer(at(FOO, 1), QoS::AtLeastOnce, 1, b"ack")), id(102));
+        assert!(!deliveries.take_due_write());
+        deferred(&mut deliveries, at(FOO, 2), QOS);
+        assert!(deliveries.take_due_write());
+        let stored = HeldIds::decode(&deliveries.begin_write()).unwrap();
+        assert!(stored.iter().eq([(at(FOO, 2), id(103))]));
+
+        deferred(&mut deliveries, at(FOO, 3), QoS::AtLeastOnce);
+        deferred(&mut deliveries, at(FOO, 4), QOS);
+        assert_eq!(deliveries.offer(at(FOO, 2), QOS, 2, b"ack"), Offer::Known);
+        assert!(flush(&mut deliveries).is_empty());
+        deliveries.confirm_write();
+        let mut out = Vec::new();
+        deliveries.take_waiting(&mut out, 0);
+        assert_eq!(out, [2, 0, 103, 1, 0, 104]);
+        assert_eq!(flush(&mut deliveries), [2, 0, 105]);
+
+        // A SUBSCRIBE changes the QoS of no message that is under way.
+        assert_eq!(deliveries.qos_for(at(FOO, 1), QOS), QoS::AtLeastOnce);
+        assert_eq!(resumed(&deliveries).qos_for(at(FOO, 2), QoS::AtLeastOnce), QOS);
+    }
+
+    #[test]
+    fn messages_that_prefer_one_id_keep_theirs_in_any_order() {
+        let mut messages = [at(FOO, 2), at(FOO + 1, 1), at(FOO, 65_537)];
+        let mut first = Deliveries::new(4, false).resumable(true);
+        assert_eq!(messages.map(|it| deferred(&mut first, it, QOS)), [103, 104, 105]);
+
+        let mut second = resumed(&first);
+        assert_eq!(sent(second.offer(at(FOO + 2, 0), QoS::AtLeastOnce, 1, b"ack")), id(106));
+        assert!(second.ignores_pubrec(id(103)));
+        assert!(!second.offer_pubrel(id(103), Some(at(BAR, 1)), b"outdated"));
+        messages.reverse();
+        assert_eq!(messages.map(|it| deferred(&mut second, it, QOS)), [105, 104, 103]);
+    }
+
+    #[test]
+    fn deferred_packets_take_bounded_memory() {
+        let mut deliveries = Deliveries::new(100, false).resumable(true);
+        for sequence in 1..10 {
+            deliveries.wait(at(FOO, sequence), b"x", waiting(vec![0; MAX_WAITING_BYTES / 2]));
+            assert!(deliveries.is_backed_up());
+        }
+        assert_eq!((deliveries.deferred.packets().count(), deliveries.waiting.len()), (2, 1));
     }
 
     #[test]
     fn the_next_connection_resends_or_releases_what_was_retained() {
-        let mut first = Deliveries::new(4, false);
-        assert_eq!(sent(first.offer(at(FOO + 1, 1), 1, b"ack")), id(103));
+        let mut first = Deliveries::new(4, false).resumable(true);
+        assert_eq!(sent(first.offer(at(FOO + 1, 1), QoS::AtLeastOnce, 1, b"ack")), id(103));
         assert_eq!(load(&mut first, &[1, 2, 3, 9]).0, [1, 0, 102, 2, 0, 104, 3, 0, 105]);
         first.received(id(102));
 
         // The third message has been replaced meanwhile.
-        let mut second = Deliveries::new(4, false);
+        let mut second = resumed(&first);
         second.retained = Tracker::resume(first.retained.progress().unwrap());
         assert_eq!(load(&mut second, &[1, 2, 9]), (vec![2, 0, 104, 9, 0, 110], vec![id(105)]));
         second.received(id(104));
-        second.release(id(110), b"stored");
         assert!(second.retained.take_finished().is_empty());
-        second.completed(id(105));
+        second.received(id(110));
         assert_eq!(second.retained.take_finished(), [FOO]);
         assert_eq!(second.retained.progress(), None);
+
+        // The PUBREL of the first message was never stored.
+        assert!(second.release_unclaimed(&AckFloors::new()).is_empty());
+        assert_eq!(second.release_unclaimed(&AckFloors::from([(FOO, u64::MAX)])), [id(102)]);
+        assert_eq!(second.last_write(), None);
+        for number in [102, 104, 105, 110] {
+            assert!(second.completed(id(number)).is_some());
+        }
+        assert_eq!(second.last_write(), Some(HeldIds::default().encode()));
     }
 
     #[test]
@@ -718,12 +1064,12 @@ mod tests {
         for earlier in ["nothing", "sent", "queued"] {
             let mut deliveries = Deliveries::new(10, false);
             match earlier {
-                "sent" => _ = deliveries.offer(source, 2, b"ack"),
-                "queued" => deliveries.wait(source, b"ack", waiting(vec![0; 3])),
+                "sent" => _ = deliveries.offer(source, QOS, 2, b"ack"),
+                "queued" => _ = deliveries.wait(source, b"ack", waiting(vec![0; 3])),
                 _ => {}
             }
             deliveries.was_received(id(source.first_id()), source);
-            assert_eq!(deliveries.offer(source, 3, b"ack"), Offer::Known, "{earlier}");
+            assert_eq!(deliveries.offer(source, QOS, 3, b"ack"), Offer::Known, "{earlier}");
             assert!(!deliveries.take_waiting(&mut Vec::new(), 0), "{earlier}");
         }
     }
@@ -735,11 +1081,11 @@ mod tests {
         assert!((1..1_000).all(|number| deliveries.received(id(number)).is_none()));
         let source = at(0, 0);
         for attempt in 1..=2 {
-            assert_eq!(deliveries.offer(source, attempt, b"ack"), Offer::Send(id(11)));
+            assert_eq!(deliveries.offer(source, QOS, attempt, b"ack"), Offer::Send(id(11)));
         }
 
         assert!(deliveries.received(id(11)).is_some());
-        assert_eq!(deliveries.offer(source, 3, b"ack"), Offer::Known);
+        assert_eq!(deliveries.offer(source, QOS, 3, b"ack"), Offer::Known);
         deliveries.completed(id(11));
         assert!(deliveries.displaced.is_empty());
         assert_eq!(deliveries.used.next_free(1), Some(id(11)));

@@ -16,6 +16,7 @@
 
 pub(crate) use crate::core::peers::mqtt::{Published, published};
 
+use super::deliveries::DeliveryId;
 use crate::core::peers::mqtt::{DOMAIN, PUBLISH, START};
 use data_encoding::BASE64;
 use parser::encode::Decimal;
@@ -27,6 +28,7 @@ const SUBJECT: &[u8] = b"Nmqtt-Subject";
 const MAPPED: &[u8] = b"Nmqtt-Mapped";
 const RELEASE: &[u8] = b"Nmqtt-PubRel";
 const RELEASED_ACK: &[u8] = b"Nmqtt-Ack";
+const RELEASED_MESSAGE: &[u8] = b"Nmqtt-Message";
 const PAYLOAD_FORMAT: &[u8] = b"Nmqtt-Payload-Format";
 const EXPIRY: &[u8] = b"Nmqtt-Expiry";
 const CONTENT_TYPE: &[u8] = b"Nmqtt-Content-Type";
@@ -230,13 +232,20 @@ pub(crate) fn is_published_by(header: &[u8], client: &[u8]) -> bool {
 }
 
 /// The header of a PUBREL that waits for its PUBCOMP. `domain` is that of the session, or empty.
-/// `ack` is the ack subject of its message, or empty.
-pub(crate) fn release_header(id: u16, domain: &str, ack: &[u8]) -> Vec<u8> {
+/// `ack` is the ack subject of its message. If that is empty, the header names `message` instead.
+pub(crate) fn release_header(
+    id: u16,
+    domain: &str,
+    ack: &[u8],
+    message: Option<DeliveryId>,
+) -> Vec<u8> {
     let mut header = VERSION_LINE.to_vec();
     put(&mut header, RELEASE, Decimal::new(u64::from(id)).as_bytes());
     put_domain(&mut header, domain);
     if !ack.is_empty() {
         put(&mut header, RELEASED_ACK, ack);
+    } else if let Some(DeliveryId { consumer, sequence }) = message {
+        put(&mut header, RELEASED_MESSAGE, format!("{consumer}.{sequence}").as_bytes());
     }
     header.extend_from_slice(b"\r\n");
     header
@@ -245,6 +254,13 @@ pub(crate) fn release_header(id: u16, domain: &str, ack: &[u8]) -> Vec<u8> {
 /// Returns the ack subject in a PUBREL header, unchecked. The Go server writes none.
 pub(crate) fn released_ack(header: &[u8]) -> Option<&[u8]> {
     headers::get(header, RELEASED_ACK)
+}
+
+/// Returns the message that a PUBREL header without an ack subject names.
+pub(crate) fn released_message(header: &[u8]) -> Option<DeliveryId> {
+    let value = std::str::from_utf8(headers::get(header, RELEASED_MESSAGE)?).ok()?;
+    let (consumer, sequence) = value.split_once('.')?;
+    Some(DeliveryId { consumer: consumer.parse().ok()?, sequence: sequence.parse().ok()? })
 }
 
 /// Returns the packet id in a PUBREL header, or 0 if there is none.
@@ -364,8 +380,13 @@ mod tests {
 
     #[test]
     fn releases_name_their_packet() {
-        assert_eq!(text(&release_header(123, "", b"")), "NATS/1.0\r\nNmqtt-PubRel:123\r\n\r\n");
-        assert_eq!(released(&release_header(65_535, "", b"ack")), 65_535);
+        assert_eq!(
+            text(&release_header(123, "", b"", None)),
+            "NATS/1.0\r\nNmqtt-PubRel:123\r\n\r\n"
+        );
+        assert_eq!(released(&release_header(65_535, "", b"ack", None)), 65_535);
+        let message = Some(DeliveryId { consumer: u64::MAX, sequence: 7 });
+        assert_eq!(released_message(&release_header(1, "", b"", message)), message);
         for none in [&b""[..], b"NATS/1.0\r\n\r\n", b"NATS/1.0\r\nNmqtt-PubRel:70000\r\n\r\n"] {
             assert_eq!(released(none), 0);
         }

@@ -30,6 +30,10 @@ pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
 /// The prefix of consumers' deliver subjects.
 pub const DELIVERY_PREFIX: &str = "$MQTT.sub.";
 
+/// What follows the hash in the subject of a session's held packet ids. It is no token of its own,
+/// so that leafnodes keep the ids where they keep the record.
+pub(super) const HELD_IDS_SUFFIX: &str = "-ids";
+
 /// The longest client id that is used verbatim in subjects.
 const MAX_PLAIN_ID_BYTES: usize = 1024;
 
@@ -58,6 +62,13 @@ impl IdHash {
     pub(super) fn consumer_id(self, name: &str) -> Option<&str> {
         let (session, id) = name.split_once('_')?;
         (session.as_bytes() == self.as_bytes()).then_some(id)
+    }
+
+    /// The subject of a session's held packet ids in [`SESSIONS`]. `domain` is empty, or a name
+    /// with or without a trailing dot.
+    pub(super) fn held_ids_subject(self, domain: &str) -> String {
+        let dot = if domain.is_empty() || domain.ends_with('.') { "" } else { "." };
+        format!("{SESSIONS_PREFIX}{domain}{dot}{self}{HELD_IDS_SUFFIX}")
     }
 
     /// The subject of a session's PUBREL packets in [`RELEASES`].
@@ -151,6 +162,15 @@ mod tests {
             assert!(prefix.ends_with(".id.") && prefix.len() < 100, "{prefix}");
         }
         assert_ne!(staging_prefix("a b"), staging_prefix("a.b"));
+    }
+
+    #[test]
+    fn held_ids_are_stored_beside_the_record() {
+        let hash = IdHash::parse(b"SESSION0").unwrap();
+        assert_eq!(hash.held_ids_subject(""), "$MQTT.sess.SESSION0-ids");
+        for domain in ["hub", "hub."] {
+            assert_eq!(hash.held_ids_subject(domain), "$MQTT.sess.hub.SESSION0-ids");
+        }
     }
 
     #[test]

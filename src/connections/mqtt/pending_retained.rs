@@ -13,8 +13,6 @@ use std::ops::RangeInclusive;
 
 /// The acknowledgements that a record holds. A resumed session gets further messages again.
 const MAX_ACKED: usize = 8_192;
-/// The packet ids that a record holds: the default window.
-const MAX_HELD: usize = 1_024;
 
 /// The id of a [`Snapshot`], and the stream sequence of one of its messages.
 pub type MessageId = (u64, u64);
@@ -34,8 +32,6 @@ pub struct Snapshot {
 pub struct Progress {
     /// The messages whose PUBACK or PUBREC has arrived.
     pub acked: Vec<MessageId>,
-    /// The messages that were sent with QoS 2. The client may hold their ids until a PUBREL.
-    pub held: Vec<(MessageId, PacketId)>,
 }
 
 /// The state in a session's record.
@@ -61,7 +57,6 @@ impl PendingRetained {
     pub(super) fn limit_to(&mut self, subscriptions: &BTreeMap<String, u8>) {
         self.snapshots.retain(|filter, _| subscriptions.contains_key(filter));
         self.progress.acked.truncate(MAX_ACKED);
-        self.progress.held.truncate(MAX_HELD);
     }
 
     /// Applies an update, and returns whether that has changed anything.
@@ -73,8 +68,6 @@ impl PendingRetained {
         self.snapshots.retain(|_, snapshot| !update.finished.contains(&snapshot.id));
         let unfinished: BTreeSet<u64> = self.snapshots.values().map(|it| it.id).collect();
         self.progress.acked.retain(|(snapshot, _)| unfinished.contains(snapshot));
-        // A packet id outlasts its subscription.
-        self.progress.held.retain(|((snapshot, _), _)| !update.finished.contains(snapshot));
         *self != before
     }
 }
@@ -87,7 +80,6 @@ pub(super) struct Tracker {
     sent: BTreeMap<PacketId, MessageId>,
     /// See [`Progress`].
     acked: BTreeSet<MessageId>,
-    held: BTreeMap<MessageId, PacketId>,
     /// The unfinished snapshots of which all messages have been queued.
     loaded: BTreeSet<u64>,
     finished: Vec<u64>,
@@ -100,17 +92,12 @@ fn messages_of(snapshot: u64) -> RangeInclusive<MessageId> {
 impl Tracker {
     /// Goes on where the previous connection has ended.
     pub(super) fn resume(progress: Progress) -> Tracker {
-        Tracker {
-            acked: progress.acked.into_iter().collect(),
-            held: progress.held.into_iter().collect(),
-            ..Tracker::default()
-        }
+        Tracker { acked: progress.acked.into_iter().collect(), ..Tracker::default() }
     }
 
     /// What the next connection must know, if there is anything.
     pub(super) fn progress(&self) -> Option<Progress> {
-        let held = self.held.iter().take(MAX_HELD).map(|(message, id)| (*message, *id)).collect();
-        let progress = Progress { acked: self.acked.iter().copied().collect(), held };
+        let progress = Progress { acked: self.acked.iter().copied().collect() };
         (progress != Progress::default()).then_some(progress)
     }
 
@@ -119,25 +106,17 @@ impl Tracker {
         self.acked.contains(&message) || self.open.contains(&message)
     }
 
-    /// The packet id that the client may hold for a message.
-    pub(super) fn held_id(&self, message: MessageId) -> Option<PacketId> {
-        self.held.get(&message).copied()
-    }
-
-    /// Whether this packet id belongs to a message of a snapshot.
-    pub(super) fn has_sent(&self, id: PacketId) -> bool {
-        self.sent.contains_key(&id)
+    /// Whether a message is queued or sent.
+    pub(super) fn is_open(&self, message: MessageId) -> bool {
+        self.open.contains(&message)
     }
 
     pub(super) fn queued(&mut self, message: MessageId) {
         self.open.insert(message);
     }
 
-    pub(super) fn sent(&mut self, message: MessageId, id: PacketId, is_exactly_once: bool) {
+    pub(super) fn sent(&mut self, message: MessageId, id: PacketId) {
         self.sent.insert(id, message);
-        if is_exactly_once {
-            self.held.insert(message, id);
-        }
     }
 
     /// Handles the client's acknowledgement of any packet.
@@ -150,25 +129,16 @@ impl Tracker {
     /// Records that a message need not be sent again.
     pub(super) fn settle(&mut self, message: MessageId) {
         self.open.remove(&message);
-        self.held.remove(&message);
         if self.acked.len() < MAX_ACKED {
             self.acked.insert(message);
         }
         self.check_finished(message.0);
     }
 
-    /// Records that no more messages of a snapshot follow. Returns those that are gone although the
-    /// client may hold their packet ids; they count as queued.
-    pub(super) fn loaded(&mut self, snapshot: u64) -> Vec<(MessageId, PacketId)> {
-        let mut gone = Vec::new();
-        for (message, id) in self.held.range(messages_of(snapshot)) {
-            if self.open.insert(*message) {
-                gone.push((*message, *id));
-            }
-        }
+    /// Records that no more messages of a snapshot follow.
+    pub(super) fn loaded(&mut self, snapshot: u64) {
         self.loaded.insert(snapshot);
         self.check_finished(snapshot);
-        gone
     }
 
     fn check_finished(&mut self, snapshot: u64) {
@@ -194,6 +164,6 @@ impl Tracker {
 
     /// The ids of the snapshots of which there is progress.
     pub(super) fn snapshots(&self) -> BTreeSet<u64> {
-        self.acked.iter().chain(self.held.keys()).map(|message| message.0).collect()
+        self.acked.iter().map(|message| message.0).collect()
     }
 }

@@ -7,7 +7,7 @@
 //! stored copy.
 
 use super::api::{self, ApiResponse, code};
-use super::connection::{Connection, ReactorContext, TIMER_HELD, TIMER_PUBRELS, Will};
+use super::connection::{Connection, Event, ReactorContext, TIMER_HELD, TIMER_PUBRELS, Will};
 use super::held_requests::{HeldRequest, HeldRequests, Retried};
 use super::message::{self, MessageProperties, Published};
 use super::names::{
@@ -15,8 +15,8 @@ use super::names::{
 };
 use super::pubrel_queue::CHECK_MS;
 use super::receiver::{
-    ACKED, RELEASED, RELEASED_STORED, RELEASING, RETAINED, STAGED, STORED, STORED_TWICE, UNSTAGED,
-    is_overloaded,
+    ACKED, IDS_STORED, RELEASED, RELEASED_STORED, RELEASING, RETAINED, STAGED, STORED,
+    STORED_TWICE, UNSTAGED, is_overloaded, notify,
 };
 use super::replies::ReplySubject;
 use super::retained::NewRetained;
@@ -274,7 +274,7 @@ fn emit(
 impl Connection {
     /// Builds the reply subject for a JetStream request of this connection, and starts waiting for
     /// the response.
-    fn reply(&mut self, io: &mut Io<'_>, what: u8, id: u16) -> ReplySubject {
+    pub(super) fn reply(&mut self, io: &mut Io<'_>, what: u8, id: u16) -> ReplySubject {
         let number = self.session.as_ref().map_or(0, |session| session.begin_request());
         self.await_confirmation(io);
         self.reply_subject(what, number, id)
@@ -499,7 +499,7 @@ impl Connection {
     }
 
     /// Sends a request to JetStream, or holds it until somebody receives it.
-    fn request(
+    pub(super) fn request(
         &mut self,
         context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
@@ -549,7 +549,7 @@ impl Connection {
         }
     }
 
-    fn cannot_store(&mut self, io: &mut Io<'_>, error: &str) {
+    pub(super) fn cannot_store(&mut self, io: &mut Io<'_>, error: &str) {
         let text = format!("unable to store a message: {error}");
         self.fail(io, ClosedState::ProtocolViolation, Reason::ServerUnavailable, &text);
     }
@@ -676,19 +676,19 @@ impl Connection {
     ) {
         let reply = self.reply(io, what, id.get());
         let api = self.peer.as_ref().map_or("", |peer| &peer.names.api);
-        let subject = format!("{api}{}", request.subject);
+        let subject = self.mapped(context, format!("{api}{}", request.subject));
+        self.request(context, io, &subject, &reply, b"", &request.body);
+    }
+
+    /// Applies the account's mappings, which may lead to the JetStream of another domain.
+    pub(super) fn mapped(&self, context: &mut ReactorContext<'_>, subject: String) -> Vec<u8> {
+        let Some(mappings) = self.client.account().mappings() else { return subject.into_bytes() };
         let mut mapped = Vec::new();
         let bits = context.fanout.random_bits();
-        let subject = match self.client.account().mappings() {
-            Some(mappings)
-                if mappings.map_into(subject.as_bytes(), || bits, &mut mapped)
-                    != Mapped::Unchanged =>
-            {
-                &mapped
-            }
-            _ => subject.as_bytes(),
-        };
-        self.request(context, io, subject, &reply, b"", &request.body);
+        match mappings.map_into(subject.as_bytes(), || bits, &mut mapped) {
+            Mapped::Unchanged => subject.into_bytes(),
+            Mapped::Changed | Mapped::Dropped => mapped,
+        }
     }
 
     /// Handles a PUBREL: loads the staged message in order to deliver it.
@@ -737,6 +737,9 @@ impl Connection {
             return self.cannot_store(io, "too many requests");
         }
         let response = ApiResponse::read(response);
+        if what == IDS_STORED {
+            return self.ids_stored(io, response);
+        }
         if what == RETAINED {
             if let Err(failure) = response {
                 let account = &self.client.account().name;
@@ -838,18 +841,30 @@ impl Connection {
         }
     }
 
-    /// Sends the packets that were waiting for room in the in-flight window.
+    /// Sends the packets that were waiting for room in the window, or for their ids to be stored.
     pub(super) fn catch_up(&mut self, io: &mut Io<'_>) {
         let Some(session) = self.session.clone() else { return };
         let now = io.stager.wall_nanos / 1_000_000;
-        while session.has_deliveries() && session.deliveries().take_waiting(io.reply(), now) {
+        while session.has_deliveries() {
+            let mut deliveries = session.deliveries();
+            let has_sent = deliveries.take_waiting(io.reply(), now);
+            let is_write_due = deliveries.take_due_write();
+            drop(deliveries);
+            if is_write_due {
+                // After this turn, so that one write serves all acknowledgements of a read.
+                notify(&session, Event::StoreIds);
+            }
+            if !has_sent {
+                break;
+            }
             io.hand_over_now();
         }
         self.release_live(io);
         self.report_snapshots();
     }
 
-    /// Handles a PUBACK or a PUBCOMP, which frees the packet id and makes room in the window.
+    /// Handles a PUBACK, a PUBCOMP or a refusing PUBREC, which frees the packet id and makes room
+    /// in the window.
     pub(super) fn delivery_ended(
         &mut self,
         context: &mut ReactorContext<'_>,
@@ -863,6 +878,7 @@ impl Connection {
         let Some(session) = &self.session else { return };
         let ack = match packet {
             packet_type::PUBCOMP => session.deliveries().completed(id),
+            packet_type::PUBREC => session.deliveries().ended(id),
             _ => session.deliveries().acked(id),
         };
         self.catch_up(io);
@@ -881,14 +897,21 @@ impl Connection {
     ) {
         let id = ack.packet_id;
         if ack.is_refusal() {
-            return self.delivery_ended(context, io, packet_type::PUBACK, id);
+            return self.delivery_ended(context, io, packet_type::PUBREC, id);
         }
         if self.trace {
             trace::received(self.shared(), "PUBREC", id);
         }
 
         let Some(session) = self.session.clone() else { return };
-        let known = session.deliveries().received(id);
+        let mut deliveries = session.deliveries();
+        if deliveries.ignores_pubrec(id) {
+            return;
+        }
+        let known = deliveries.received(id);
+        let delivery = deliveries.message_of(id);
+        drop(deliveries);
+
         let is_known = known.is_some();
         let to = known.unwrap_or_default();
         if !self.has_releases {
@@ -899,7 +922,7 @@ impl Connection {
             return self.acknowledge(io, packet_type::PUBREL, id, reason);
         }
 
-        let header = message::release_header(id.get(), self.domain(), &to);
+        let header = message::release_header(id.get(), self.domain(), &to, delivery);
         if !to.is_empty() {
             self.staged.received.push((id.get(), to));
         }

@@ -32,6 +32,10 @@ impl PubrelQueue {
         self.order.is_empty()
     }
 
+    pub(super) fn contains(&self, id: PacketId) -> bool {
+        self.by_id.contains_key(&id)
+    }
+
     /// Queues a packet, with the ack subject of its message if that is known. Returns whether it
     /// is new.
     pub(super) fn push(&mut self, id: PacketId, ack: Option<&[u8]>) -> bool {

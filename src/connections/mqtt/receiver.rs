@@ -59,6 +59,8 @@ pub(super) const UNSTAGED: u8 = b'd';
 pub(super) const RELEASING: u8 = b'l';
 /// Request kind: a QoS 2 message is acknowledged before its PUBREL is sent.
 pub(super) const ACKED: u8 = b'k';
+/// Request kind: the packet ids that the client may hold are stored.
+pub(super) const IDS_STORED: u8 = b'i';
 
 /// Bits of [`Filter::options`].
 const QOS: u8 = 3;
@@ -210,7 +212,7 @@ impl Outgoing<'_> {
             packet.get(id_at + 2..).filter(|it| self.expiry.is_some() && !it.is_empty());
         let expiry_at = properties.map(|properties| id_at + 2 + length_bytes(properties) + 1);
         packet.extend_from_slice(payload);
-        Some(QueuedPublish { packet, id_at, expires_at, expiry_at, retained: None })
+        Some(QueuedPublish { packet, id_at, qos: self.qos, expires_at, expiry_at, retained: None })
     }
 
     fn put_properties(&self, out: &mut Vec<u8>) {
@@ -272,8 +274,9 @@ impl MqttReceiver for Receiver {
     }
 
     fn is_backed_up(&self) -> bool {
-        let Receiver::Consumer(session, ..) = self else { return false };
+        let Receiver::Consumer(session, filter, _) = self else { return false };
         session.client.egress.pending_bytes() > MAX_UNWRITTEN_BYTES
+            || (filter.qos() == QoS::ExactlyOnce && session.is_backed_up())
     }
 
     fn serve(
@@ -308,7 +311,11 @@ impl MqttReceiver for Receiver {
                 let Some(id) = PacketId::new(message::released(header)) else {
                     return true;
                 };
-                queue_pubrel(session, id, header, message.reply);
+                if is_own_pubrel(session.hash, message.reply)
+                    && !queue_pubrel(session, id, header, message.reply)
+                {
+                    acknowledge(fanout, stager, account, message.reply);
+                }
                 true
             }
             Receiver::Answers(replies, retained_writes) => {
@@ -327,29 +334,28 @@ impl Receiver {
     }
 }
 
-/// Queues a stored PUBREL that JetStream has delivered with the ack subject `reply`.
-fn queue_pubrel(session: &Session, id: PacketId, header: &[u8], reply: &[u8]) {
-    if !is_own_pubrel(session.hash, reply) {
-        return;
-    }
+/// Queues a stored PUBREL that JetStream has delivered with the ack subject `reply`. Returns
+/// `false` if it is outdated.
+fn queue_pubrel(session: &Session, id: PacketId, header: &[u8], reply: &[u8]) -> bool {
     let named = message::released_ack(header);
     let source = named.and_then(|ack| own_delivery(session.hash, ack));
     let ack = named.filter(|_| source.is_some());
+    let source = source.or_else(|| message::released_message(header));
 
     let mut deliveries = session.deliveries();
-    if let Some(source) = source {
-        deliveries.was_received(id, source);
+    if !deliveries.offer_pubrel(id, source, reply) {
+        return false;
     }
-    deliveries.release(id, reply);
     let is_new = deliveries.pubrels.push(id, ack);
     drop(deliveries);
     if is_new {
         notify(session, Event::PubrelQueued(id, ack.map(Box::from)));
     }
+    true
 }
 
 /// Has the connection's reactor take the next step.
-fn notify(session: &Session, event: Event) {
+pub(super) fn notify(session: &Session, event: Event) {
     let client = &session.client;
     let message = worker::ReactorMessage::Mqtt(client.token(), Box::new(event));
     session.reactors.send_to(client.reactor, message);
@@ -469,6 +475,8 @@ pub(super) fn put_retained(
         return;
     }
 
+    let qos =
+        tracked.map_or(qos, |it| session.deliveries().qos_for(DeliveryId::of_retained(it), qos));
     let packet = Outgoing {
         subject,
         qos,
@@ -484,8 +492,7 @@ pub(super) fn put_retained(
 
     if packet.qos > QoS::AtMostOnce {
         let waiting = packet.to_waiting(session, payload, *expires_at);
-        let retained = tracked.map(|message| (message, qos));
-        let waiting = waiting.map(|waiting| QueuedPublish { retained, ..waiting });
+        let waiting = waiting.map(|waiting| QueuedPublish { retained: tracked, ..waiting });
         if waiting.is_none_or(|waiting| session.deliveries().wait_retained(waiting)) {
             return;
         }
@@ -524,6 +531,18 @@ fn write(
 
     stage.count(payload.len());
     stager.account(packet.subject.len() + payload.len() + 8);
+    count_delivered(client, fanout, packet, payload);
+    true
+}
+
+/// Counts a PUBLISH packet for the server's statistics, and traces it.
+#[inline]
+fn count_delivered(
+    client: &ClientShared,
+    fanout: &mut Fanout,
+    packet: &Outgoing<'_>,
+    payload: &[u8],
+) {
     fanout.count_delivered(payload.len());
     if fanout.trace {
         super::trace::delivered(
@@ -536,7 +555,6 @@ fn write(
             payload,
         );
     }
-    true
 }
 
 /// A message that a consumer of the session delivers.
@@ -609,15 +627,25 @@ impl Consumed<'_> {
         };
 
         let mut deliveries = session.deliveries();
-        match deliveries.offer(source, info.deliveries, message.reply) {
+        packet.qos = deliveries.qos_for(source, qos);
+        match deliveries.offer(source, packet.qos, info.deliveries, message.reply) {
             Offer::Known => true,
             Offer::Wait => {
-                match packet.to_waiting(session, payload, expires_at.filter(|_| may_expire)) {
-                    Some(waiting) => deliveries.wait(source, message.reply, waiting),
-                    None => {
-                        drop(deliveries);
-                        acknowledge(fanout, stager, account, message.reply);
-                    }
+                let expires_at = expires_at.filter(|_| may_expire);
+                let Some(waiting) = packet.to_waiting(session, payload, expires_at) else {
+                    drop(deliveries);
+                    acknowledge(fanout, stager, account, message.reply);
+                    return true;
+                };
+                packet.id = deliveries.wait(source, message.reply, waiting);
+                let is_write_due = deliveries.take_due_write();
+                drop(deliveries);
+                if packet.id.is_some() {
+                    client.egress.count_delivered(1, payload.len() as i64, stager.wall_nanos);
+                    count_delivered(client, fanout, &packet, payload);
+                }
+                if is_write_due {
+                    notify(session, Event::StoreIds);
                 }
                 true
             }
@@ -627,7 +655,7 @@ impl Consumed<'_> {
                 let mut share = || share().slice(message.header_len..message.len());
                 if !write(session, fanout, stager, &packet, payload, &mut share) {
                     // The packet exceeds the client's maximum packet size.
-                    session.deliveries().acked(id);
+                    session.deliveries().ended(id);
                     acknowledge(fanout, stager, account, message.reply);
                 }
                 true

@@ -1,5 +1,6 @@
 //! The session state that an MQTT connection shares with the threads that deliver to it.
 
+use super::connection::ClientProfile;
 use super::deliveries::{AccountQueues, Deliveries};
 use super::names::IdHash;
 use crate::connections::reactors::Reactors;
@@ -43,6 +44,8 @@ pub(crate) struct Session {
     pub hash: IdHash,
     /// The largest packet that the client accepts.
     pub max_packet_bytes: usize,
+    /// The session outlasts the connection.
+    is_resumable: bool,
     /// The most unacknowledged packets that the client accepts.
     limit: AtomicU16,
     /// The unacknowledged packets. Allocated on first use: most sessions are idle or use QoS 0.
@@ -57,23 +60,21 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Creates the session of a client that accepts packets up to `max_packet_bytes`, and `limit`
-    /// unacknowledged ones.
-    pub(crate) fn new(
+    /// Creates the session of a client that accepts `limit` unacknowledged packets.
+    pub(super) fn new(
         client: Arc<ClientShared>,
         reactors: Arc<Reactors>,
-        version: Version,
-        hash: IdHash,
-        max_packet_bytes: usize,
+        peer: &ClientProfile,
         limit: u16,
         queues: AccountQueues,
     ) -> Arc<Session> {
         Arc::new(Session {
             client,
             reactors,
-            version,
-            hash,
-            max_packet_bytes,
+            version: peer.version,
+            hash: peer.hash,
+            max_packet_bytes: peer.max_packet_bytes,
+            is_resumable: !peer.ends,
             limit: AtomicU16::new(limit),
             deliveries: Mutex::new(None),
             queues,
@@ -87,9 +88,8 @@ impl Session {
     pub(crate) fn deliveries(&self) -> MappedMutexGuard<'_, Deliveries> {
         let new = || {
             let limit = self.limit.load(Ordering::Relaxed);
-            Box::new(
-                Deliveries::new(limit, self.version == Version::V5).within(self.queues.clone()),
-            )
+            let deliveries = Deliveries::new(limit, self.version == Version::V5);
+            Box::new(deliveries.resumable(self.is_resumable).within(self.queues.clone()))
         };
         MutexGuard::map(self.deliveries.lock(), |deliveries| {
             &mut **deliveries.get_or_insert_with(new)
@@ -101,7 +101,12 @@ impl Session {
         self.deliveries.lock().is_some()
     }
 
-    /// Whether a retained message waits for room in the in-flight window.
+    /// Whether so much waits for its packet ids to be stored that consumers should pause.
+    pub(crate) fn is_backed_up(&self) -> bool {
+        self.is_resumable && self.deliveries.lock().as_ref().is_some_and(|it| it.is_backed_up())
+    }
+
+    /// Whether a retained message is queued.
     pub(crate) fn has_waiting_retained(&self) -> bool {
         self.deliveries.lock().as_ref().is_some_and(|it| it.has_waiting_retained())
     }

@@ -283,7 +283,8 @@ fn sessions_stay_on_their_side_without_domains() {
             let jsz = server.monitor("/jsz?accounts=1&streams=1");
             let streams = jsz["account_details"][0]["stream_detail"].as_array().expect("streams");
             let sessions = streams.iter().find(|stream| stream["name"] == "$MQTT_sess");
-            assert_eq!(sessions.expect("a stream")["state"]["messages"], 2, "{of_hub}{of_edge}");
+            // Two records, and the packet ids of the subscriber with QoS 2.
+            assert_eq!(sessions.expect("a stream")["state"]["messages"], 3, "{of_hub}{of_edge}");
         }
     }
 }

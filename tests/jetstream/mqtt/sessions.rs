@@ -1,6 +1,7 @@
 //! Sessions that outlast their connections.
 
 use super::{config, start};
+use std::collections::BTreeMap;
 use support::Server;
 use support::mqtt_wire::{Device, Hello, packet, port_of, text};
 
@@ -78,6 +79,69 @@ fn sessions_survive_restarts_and_kills() {
     assert_eq!(device.receive().brief(), ("t", "first", 1));
     assert_eq!(device.receive().brief(), ("t", "second", 2));
     device.expect_nothing();
+}
+
+/// Some of so many messages prefer the same packet id. A resumed session gave it to whichever came
+/// first, and the client discarded that one as a duplicate.
+#[test]
+fn messages_with_qos_2_keep_their_packet_ids_over_a_reconnect_and_a_kill() {
+    const COUNT: usize = 1_000;
+    /// Takes all messages without a PUBREC, and returns the payload of each id.
+    fn hold_all(device: &mut Device) -> BTreeMap<u16, String> {
+        let mut held = BTreeMap::new();
+        while held.len() < COUNT {
+            let message = device.message();
+            assert_eq!(message.qos, 2);
+            let former = held.insert(message.id, message.payload.clone());
+            assert!(former.is_none_or(|former| former == message.payload), "{message:?}");
+        }
+        held
+    }
+
+    let store = tempfile::tempdir().unwrap();
+    let place = format!("store_dir: {:?}", store.path());
+    let config = config("ack_wait: 1h", "").replace("store_dir: store", &place);
+    let server = Server::start(&config);
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    let topics: Vec<String> = (0..20).map(|n| format!("t/{n}")).collect();
+    let filters: Vec<(&str, u8)> = topics.iter().map(|topic| (&**topic, 2)).collect();
+    assert_eq!(device.subscribe(&filters), [2; 20]);
+    // Straight into the stream: a device would wait for three syncs each time.
+    let mut nats = server.client("\"headers\":true");
+    for n in 0..COUNT {
+        let subject = format!("$MQTT.msgs.t.{}", n * n % 1_009 % topics.len());
+        nats.send(format!("HPUB {subject} 25 29\r\nNATS/1.0\r\nNmqtt-Pub:2\r\n\r\n{n:04}\r\n"));
+    }
+    let mut held = hold_all(&mut device);
+    device.leave();
+
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    assert_eq!(hold_all(&mut device), held);
+    // Killed.
+    drop(server);
+    let server = Server::start(&config);
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    assert_eq!(hold_all(&mut device), held);
+
+    device.send(held.keys().flat_map(|id| packet(0x50, &id.to_be_bytes())).collect::<Vec<u8>>());
+    while !held.is_empty() {
+        if let (0x62, id) = device.packet().expect("a PUBREL") {
+            held.remove(&u16::from_be_bytes([id[0], id[1]]));
+        }
+    }
+}
+
+#[test]
+fn the_held_packet_id_of_an_ended_subscription_is_released() {
+    let server = start("ack_wait: 1h", "");
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.subscribe(&[("t", 2)]);
+    Device::connect(&server, &Hello::clean("publisher")).publish("t", 2, false, "x");
+    let held = device.message();
+    device.unsubscribe(&["t"]);
+    device.leave();
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    assert_eq!(device.expect(0x62), held.id.to_be_bytes());
 }
 
 #[test]

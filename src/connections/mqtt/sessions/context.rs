@@ -27,6 +27,10 @@ pub(super) enum Purpose {
     Load,
     /// Storing the session record.
     Save,
+    /// Loading the packet ids that the client may hold.
+    LoadIds,
+    /// Looking up the ack floor of the consumer with this hash.
+    AckFloor(u64),
     /// Removing the consumers or messages of a previous session.
     Remove,
     /// Waiting until a stream has received what this server published before.

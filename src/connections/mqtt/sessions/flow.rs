@@ -12,6 +12,7 @@ use super::{
     IdHash, Job, Outcome, RequestedFilter, Restored, Session, Subscribe, Takeover, Task,
 };
 use crate::connections::mqtt::api::{self, code};
+use crate::connections::mqtt::held_ids::{AckFloors, HeldIds, StoredIds};
 use crate::connections::mqtt::names::{
     MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED, level_above, staging_prefix,
 };
@@ -19,6 +20,7 @@ use crate::connections::mqtt::pending_retained::Snapshot;
 use crate::connections::mqtt::record::{
     ConsumerSettings, FILTER_OVERHEAD_BYTES, MAX_FILTER_BYTES, Mqtt5, Record, subscription_key,
 };
+use crate::connections::mqtt::subscribe::hash as consumer_hash;
 use jetstream::config::DeliverPolicy;
 use jetstream::util::time::DateTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +41,8 @@ enum JobPhase {
     /// Consumers are created, and what is not needed any more is removed.
     Prepared,
     Saved,
+    /// The held packet ids of a resumed session are requested.
+    LoadingIds,
     Retaining,
 }
 
@@ -81,6 +85,8 @@ pub(super) struct Flow {
     granted: Vec<Granted>,
     found: Vec<bool>,
     retaining: RetainedMessages,
+    ids: StoredIds,
+    floors: AckFloors,
 }
 
 /// The sids and subjects of a filter: it may have a second one for the level above.
@@ -104,6 +110,11 @@ fn resumes(connect: &Connect, record: &Record, now: u64) -> bool {
 fn needs_takeover(connect: &Connect, record: &Record, now: u64) -> bool {
     let has_deliveries = record.yields && !record.cons.is_empty();
     record.mqtt5.has_will || (has_deliveries && resumes(connect, record, now))
+}
+
+/// Whether a connection of this session may have stored packet ids.
+fn may_hold_ids(record: &Record) -> bool {
+    record.pubrel.is_some() || record.subs.values().any(|qos| *qos == 2)
 }
 
 /// Whether a record was refused because another one was stored since it was loaded.
@@ -131,6 +142,8 @@ impl Flow {
             granted: Vec::new(),
             found: Vec::new(),
             retaining: RetainedMessages::default(),
+            ids: StoredIds::default(),
+            floors: AckFloors::new(),
         }
     }
 
@@ -149,6 +162,14 @@ impl Flow {
         if self.stage == JobPhase::TakingOver {
             self.load_again();
             self.is_ready = true;
+        }
+    }
+
+    /// Another server has stored the record with this sequence. A CONNECT that has stored its own
+    /// meets no conflict any more, and has no connection yet that could be superseded.
+    pub(super) fn noticed(&mut self, sequence: u64) {
+        if self.stage == JobPhase::LoadingIds && sequence > self.sequence {
+            self.fail("a remote connection has the same client ID".to_owned());
         }
     }
 
@@ -213,6 +234,20 @@ impl Flow {
                     self.fail(failure.to_string());
                 }
             },
+            Purpose::LoadIds => match response {
+                Ok(response) => self.loaded_ids(response),
+                Err(failure) if failure.is(code::NO_MESSAGE) => {}
+                Err(failure) => self.fail(format!("loading packet ids: {failure}")),
+            },
+            Purpose::AckFloor(consumer) => {
+                let floor = match response {
+                    Ok(info) => info.ack_floor.map(|floor| floor.stream_seq),
+                    Err(failure) => failure.is(code::CONSUMER_NOT_FOUND).then_some(u64::MAX),
+                };
+                if let Some(floor) = floor {
+                    self.floors.insert(consumer, floor);
+                }
+            }
             Purpose::Barrier => {}
             Purpose::Remove => {
                 let gone = [
@@ -286,6 +321,17 @@ impl Flow {
         }
     }
 
+    fn loaded_ids(&mut self, response: ApiResponse) {
+        let Some(message) = response.message else {
+            return self.fail("loading packet ids: invalid answer".to_owned());
+        };
+        let sequence = message.seq;
+        match HeldIds::decode(&message.payload()) {
+            Some(ids) => self.ids = StoredIds { ids, sequence },
+            None => self.fail(format!("invalid packet ids at sequence {sequence}")),
+        }
+    }
+
     /// Resumes the job, all of whose requests are answered.
     pub(super) fn step(&mut self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
         let connection = self.job.connection;
@@ -320,6 +366,8 @@ impl Flow {
                 Task::Adopt { sequence } => self.adopt(*sequence, context),
                 Task::Restore { since } => self.restore(*since, context),
                 Task::SaveRetained => self.save_retained(session, context),
+                Task::AckFloors(consumers) => self.ack_floors(&consumers.clone(), context),
+                Task::DropIds { sequence } => self.drop_ids(*sequence, context),
                 Task::Confirm => self.confirm(session, context),
                 Task::Left(_) => FlowStep::Done,
             }
@@ -344,7 +392,9 @@ impl Flow {
                 return Some(FlowStep::Evict(old, Some(connection)));
             }
             // Ignore commands from a connection that has lost its session.
-            Task::Subscribe(_) | Task::Unsubscribe(_) if session.connection != Some(connection) => {
+            Task::Subscribe(_) | Task::Unsubscribe(_) | Task::AckFloors(_)
+                if session.connection != Some(connection) =>
+            {
                 return Some(FlowStep::Done);
             }
             Task::SaveRetained if session.retained.is_none() => return Some(FlowStep::Done),
@@ -428,6 +478,14 @@ impl Flow {
                 self.save(context);
                 FlowStep::Continue
             }
+            JobPhase::Saved if self.record.as_ref().is_some_and(may_hold_ids) => {
+                // The record has followed the previous connection's last write into the stream, so
+                // that can be read by now.
+                let subject = self.hash.held_ids_subject(&context.settings.session_domain);
+                self.ask(context, Purpose::LoadIds, api::load_last(SESSIONS, &subject));
+                self.stage = JobPhase::LoadingIds;
+                FlowStep::Continue
+            }
             _ => {
                 session.connection = Some(connection);
                 session.sequence = self.sequence;
@@ -438,7 +496,8 @@ impl Flow {
                 session.retained = None;
                 let retained = self.record.take().map(|it| it.retained).unwrap_or_default();
                 let present = self.present;
-                context.notify(connection, Outcome::Connected { present, restored, retained });
+                let ids = std::mem::take(&mut self.ids);
+                context.notify(connection, Outcome::Connected { present, restored, retained, ids });
                 FlowStep::Done
             }
         }
@@ -509,6 +568,10 @@ impl Flow {
         if IdHash::of(&record.id) == self.hash {
             let staged = format!("{}*", staging_prefix(&record.id));
             self.ask(context, Purpose::Remove, api::purge(STAGED, &staged));
+            if may_hold_ids(record) {
+                let ids = self.hash.held_ids_subject(&context.settings.session_domain);
+                self.ask(context, Purpose::Remove, api::purge(SESSIONS, &ids));
+            }
         }
     }
 
@@ -960,6 +1023,41 @@ impl Flow {
         self.found.resize(filters.len(), false);
         context.notify(connection, Outcome::Unsubscribed(std::mem::take(&mut self.found)));
         FlowStep::Done
+    }
+
+    // ---- held packet ids ----
+
+    /// Serves [`Task::AckFloors`].
+    fn ack_floors(&mut self, wanted: &BTreeSet<u64>, context: &mut SessionContext) -> FlowStep {
+        let Some(record) = self.record.take() else {
+            let floors = std::mem::take(&mut self.floors);
+            context.notify(self.job.connection, Outcome::AckFloors(floors));
+            return FlowStep::Done;
+        };
+
+        // What the record does not name has ended.
+        self.floors = wanted.iter().map(|consumer| (*consumer, u64::MAX)).collect();
+        for snapshot in record.retained.snapshots.values() {
+            self.floors.remove(&snapshot.id);
+        }
+        for config in record.cons.values() {
+            let consumer = consumer_hash(&config.durable_name);
+            if self.floors.remove(&consumer).is_some() {
+                let request = api::consumer_info(MESSAGES, &config.durable_name);
+                self.ask(context, Purpose::AckFloor(consumer), request);
+            }
+        }
+        FlowStep::Continue
+    }
+
+    /// Serves [`Task::DropIds`].
+    fn drop_ids(&mut self, sequence: u64, context: &mut SessionContext) -> FlowStep {
+        if self.stage != JobPhase::Loaded || self.record.is_some() || self.failure.is_some() {
+            return FlowStep::Done;
+        }
+        self.stage = JobPhase::Prepared;
+        self.ask(context, Purpose::Remove, api::delete_message(SESSIONS, sequence));
+        FlowStep::Continue
     }
 
     // ---- sweeps ----

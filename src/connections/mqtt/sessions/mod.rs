@@ -32,6 +32,7 @@ pub use sweep::PublishCheck;
 pub use takeover::Takeover;
 
 use super::api::{ApiResponse, Failure, Request, code};
+use super::held_ids::{AckFloors, StoredIds};
 use super::names::IdHash;
 use super::pending_retained::{PendingRetained, Progress, Snapshot, Update};
 use super::record::{ConsumerSettings, StoredOptions};
@@ -42,7 +43,7 @@ use flow::Flow;
 use jetstream::config::ConsumerConfig;
 use jetstream::util::meter::{Charge, Meter};
 use jetstream::util::time::DateTime;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use streams::Streams;
 use sweep::Sweeps;
 use timers::Timers;
@@ -120,6 +121,9 @@ pub enum Work {
     TookRetained,
     /// The client has acknowledged all messages of the snapshots with these ids. Not answered.
     AckedRetained(Vec<u64>),
+    /// The connection asks which messages can still come from the consumers with these hashes, or
+    /// the snapshots with these ids. Answered by [`Outcome::AckFloors`].
+    AckFloors(BTreeSet<u64>),
     /// The connection has ended. Not answered.
     Leave(Leave),
 }
@@ -218,6 +222,8 @@ pub enum Outcome {
         restored: Vec<Restored>,
         /// The retained messages that it has not acknowledged.
         retained: PendingRetained,
+        /// The packet ids that its client may hold.
+        ids: StoredIds,
     },
     /// The session of another client id has the same hash.
     Collision(String),
@@ -246,6 +252,8 @@ pub enum Outcome {
     },
     /// Whether there was a subscription, for each filter in order.
     Unsubscribed(Vec<bool>),
+    /// The ack floors that are known; `u64::MAX` for a consumer or snapshot that has ended.
+    AckFloors(AckFloors),
 }
 
 /// A subscription of a resumed session.
@@ -374,6 +382,12 @@ enum Task {
     Unsubscribe(Vec<String>),
     /// Store [`Session::retained`].
     SaveRetained,
+    /// Serve a [`Work::AckFloors`].
+    AckFloors(BTreeSet<u64>),
+    /// Delete the held packet ids with this sequence if their session has no record.
+    DropIds {
+        sequence: u64,
+    },
     /// The connection closed before it got its session.
     Left(Box<Leave>),
     /// Remove the stored state of a session that has ended.
@@ -541,6 +555,7 @@ impl Sessions {
             }
             Work::Subscribe(subscribe) => Task::Subscribe(subscribe),
             Work::Unsubscribe(filters) => Task::Unsubscribe(filters),
+            Work::AckFloors(consumers) => Task::AckFloors(consumers),
             Work::TookRetained => {
                 let session = self.sessions.get_mut(&hash);
                 if let Some(flow) = session.and_then(|session| session.flow.as_mut()) {
@@ -732,6 +747,9 @@ impl Sessions {
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         if sequence < session.sequence {
             return;
+        }
+        if let Some(flow) = &mut session.flow {
+            flow.noticed(sequence);
         }
         if session.connection.is_some() {
             self.flappers.insert(hash, now);

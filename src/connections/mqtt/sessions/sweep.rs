@@ -12,7 +12,9 @@ use super::unowned::{ConsumerSweep, Owners};
 use super::walk::Walk;
 use super::{ApiResponse, Due, Effect, Failure, Hosting, IdHash, Job, Sessions, Task};
 use crate::connections::mqtt::api::StoredMessage;
-use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS, SESSIONS_PREFIX};
+use crate::connections::mqtt::names::{
+    HELD_IDS_SUFFIX, RETAINED, RETAINED_PREFIX, SESSIONS, SESSIONS_PREFIX,
+};
 use crate::connections::mqtt::record::Record;
 use crate::connections::mqtt::retained::Retained;
 use jetstream::util::time::DateTime;
@@ -246,6 +248,15 @@ impl Sessions {
         let settings = &self.context.settings;
         let rest = message.subject.strip_prefix(SESSIONS_PREFIX);
         let token = rest.and_then(|rest| rest.strip_prefix(settings.session_domain.as_str()));
+        let owner = token.and_then(|token| token.strip_suffix(HELD_IDS_SUFFIX));
+        if let Some(hash) = owner.and_then(|owner| IdHash::parse(owner.as_bytes())) {
+            // A Go server or version 0.1.0 leaves them behind when it ends their session.
+            if !findings.is_first && !self.sessions.contains_key(&hash) {
+                self.start_jobs(hash, vec![Task::DropIds { sequence: message.seq }]);
+            }
+            return;
+        }
+
         let hash = token.and_then(|token| IdHash::parse(token.as_bytes()));
         findings.owners.has_foreign |= hash.is_none();
 

@@ -1,8 +1,12 @@
 //! Sessions beside a model of JetStream that has the streams, and nothing else.
 
 use super::*;
+use crate::connections::mqtt::deliveries::DeliveryId;
+use crate::connections::mqtt::held_ids::HeldIds;
 use crate::connections::mqtt::record::MAX_CONSUMERS;
+use crate::connections::mqtt::subscribe::hash as consumer_hash;
 use data_encoding::BASE64;
+use parser::mqtt::PacketId;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -130,7 +134,12 @@ impl Streams {
                     }}),
                 }
             }
-            ["STREAM", "PURGE", _] => json!({"success": true, "purged": 0}),
+            ["STREAM", "PURGE", name] => {
+                if let Some(messages) = self.messages.get_mut(name) {
+                    messages.remove(body["filter"].as_str().unwrap());
+                }
+                json!({"success": true})
+            }
             ["STREAM", "MSG", "GET", name] => {
                 let last = body["last_by_subj"].as_str().unwrap();
                 let found = self.messages.get(name).map(|messages| {
@@ -158,7 +167,9 @@ impl Streams {
                 json!({"success": true})
             }
             ["CONSUMER", "INFO", _, name] => match self.consumers.get(name) {
-                Some(config) => json!({"config": config, "push_bound": self.is_bound}),
+                Some(config) => json!({
+                    "config": config, "push_bound": self.is_bound, "ack_floor": {"stream_seq": 7},
+                }),
                 None => refusal(10014),
             },
             ["CONSUMER", "DURABLE", "CREATE", _, name] => {
@@ -528,7 +539,7 @@ fn unacknowledged_retained_messages_outlast_every_end_of_a_connection() {
         let snapshot = world.granted()[0].snapshot.unwrap();
         assert_eq!(snapshot.last, last);
 
-        let mut progress = Progress { acked: vec![(snapshot.id, last)], held: Vec::new() };
+        let mut progress = Progress { acked: vec![(snapshot.id, last)] };
         let leave = Leave { retained: Some(progress.clone()), ..Leave::default() };
         match end {
             "leave" => world.leave(1, "sub", leave),
@@ -1314,5 +1325,96 @@ fn a_repeated_filter_takes_one_request_and_shares_its_result() {
         assert!(world.granted().iter().all(|granted| granted.refused.is_some()));
         let creations = world.streams.requested.iter().filter(|it| it.contains("DURABLE.CREATE"));
         assert_eq!(creations.count(), 2);
+    }
+}
+
+/// The offline session `sub`, whose connection has stored a packet id.
+fn with_held_id() -> (World, StoredIds) {
+    let mut world = World::new();
+    world.connect(1, "sub", false);
+    world.subscribe(1, "sub", &[("foo", 2)]);
+    let mut ids = HeldIds::default();
+    ids.insert(DeliveryId { consumer: 1, sequence: 2 }, PacketId::MIN);
+    world.streams.store(&IdHash::of("sub").held_ids_subject(""), b"", &ids.encode());
+    let sequence = world.streams.sequence;
+    world.leave(1, "sub", Leave::default());
+    (world, StoredIds { ids, sequence })
+}
+
+#[test]
+fn held_ids_last_as_long_as_their_session() {
+    for end in ["clean start", "disconnect", "on a Go server"] {
+        let (mut world, stored) = with_held_id();
+        world.replace_server(settings());
+        world.sweep(2);
+        world.connect(2, "sub", false);
+        let Outcome::Connected { ids, .. } = world.last() else { panic!("{end}") };
+        assert_eq!(ids, stored);
+
+        let hash = IdHash::of("sub");
+        let ends = end == "disconnect";
+        world.leave(2, "sub", Leave { ends, has_consumers: true, ..Leave::default() });
+        if end == "clean start" {
+            world.connect(3, "sub", true);
+        } else if !ends {
+            let records = world.streams.messages.get_mut("$MQTT_sess").unwrap();
+            records.remove(&format!("$MQTT.sess.{hash}"));
+            world.sweep(2);
+        }
+        let subject = hash.held_ids_subject("");
+        assert!(!world.streams.messages["$MQTT_sess"].contains_key(&subject), "{end}");
+        assert!(world.streams.consumers.is_empty(), "{end}");
+    }
+}
+
+#[test]
+fn a_session_is_not_resumed_without_its_held_ids() {
+    let (mut world, _) = with_held_id();
+    world.streams.store(&IdHash::of("sub").held_ids_subject(""), b"", b"damaged");
+    world.connect(2, "sub", false);
+    assert!(matches!(world.last(), Outcome::Failed(text) if text.contains("invalid packet ids")));
+    world.connect(3, "sub", true);
+    assert!(!world.present().0);
+}
+
+#[test]
+fn a_connect_that_loads_its_held_ids_gives_way_to_a_later_one_elsewhere() {
+    let (mut world, _) = with_held_id();
+    let session = IdHash::of("sub");
+    let work = Work::Connect(Connect { client_id: "sub".into(), ..Connect::default() });
+    world.sessions.command(Command { connection: 2, session, work }, world.now);
+    // The record is loaded and stored.
+    for _ in 0..2 {
+        let Some(Effect::Ask(id, request)) = world.sessions.poll_effect() else { panic!() };
+        let response = world.streams.respond(&request);
+        world.sessions.replied(id, &response, world.now);
+    }
+    world.sessions.noticed(session, br#"{"seq":99}"#, world.now);
+    world.run();
+    assert!(matches!(world.last(), Outcome::Failed(text) if text.contains("same client ID")));
+}
+
+#[test]
+fn ack_floors_cover_only_messages_that_cannot_come_again() {
+    let mut world = World::new();
+    world.connect(1, "sub", false);
+    world.streams.store("$MQTT.rmsgs.a", b"NATS/1.0\r\nNmqtt-RFlags:3\r\n\r\n", b"x");
+    world.subscribe(1, "sub", &[("a", 2), ("b", 2)]);
+    let granted = world.granted();
+    let kept = consumer_hash(&granted[0].consumers[0].name);
+    let deleted = consumer_hash(&granted[1].consumers[0].name);
+    world.streams.consumers.remove(&granted[1].consumers[0].name);
+    let ended = consumer_hash("unsubscribed");
+    let wanted = BTreeSet::from([kept, deleted, ended, granted[0].snapshot.unwrap().id]);
+
+    for (refuses, expected) in [
+        (None, AckFloors::from([(kept, 7), (deleted, u64::MAX), (ended, u64::MAX)])),
+        (Some("CONSUMER.INFO"), AckFloors::from([(ended, u64::MAX)])),
+        (Some("STREAM.MSG.GET"), AckFloors::new()),
+    ] {
+        world.streams.refuses = refuses;
+        world.command(1, "sub", Work::AckFloors(wanted.clone()));
+        let Outcome::AckFloors(floors) = world.last() else { panic!("{refuses:?}") };
+        assert_eq!(floors, expected);
     }
 }
