@@ -357,3 +357,26 @@ fn services_of_the_server_do_not_take_deliveries_for_requests() {
         request H/x $JS.API.INFO => streams=0
         a="#);
 }
+
+#[test]
+fn a_forbidden_acknowledgement_or_response_is_dropped_and_the_link_stays() {
+    run(r#"start H hub account=X{more: [ \
+            { user: l, password: p, permissions: { publish: ok, allow_responses: true } }]}
+        ours H
+        let ack $JS.ACK.S.C.1.1.1.1.0
+        client a H/x
+        a> SUB $JS.ACK.> 1
+        a> SUB _R_.> 2
+        leaf l H {"user":"l","pass":"p"}
+        l> LS+ deliver
+        l> LMSG %ack 1|x
+        l> LMSG _R_.a.b 1|x
+        a=
+        log H Publish Violation - Subject
+        # With `allow_responses`, it may acknowledge what it has got.
+        leaf s H {"user":"x","pass":"p"}
+        s> LMSG deliver %ack@stored 1|x
+        l~ LMSG deliver
+        l> LMSG %ack 1|y
+        a< MSG %ack 1 1|y"#);
+}

@@ -72,7 +72,20 @@ fn is_exempt(subject: &[u8]) -> bool {
 /// say, so one that is refused is no sign of a wrong configuration.
 #[must_use]
 pub fn is_mqtt(subject: &[u8]) -> bool {
-    routed_reply(subject).map_or(subject, |way| way.subject).starts_with(b"$MQTT.")
+    without_route(subject).starts_with(b"$MQTT.")
+}
+
+/// Whether this is the subject of a JetStream acknowledgement, or of a response to another account.
+/// They need permission like any other, but version 0.1 sends them whatever its allow lists say.
+#[must_use]
+pub fn is_ack_or_response(subject: &[u8]) -> bool {
+    let subject = without_route(subject);
+    subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"_R_.")
+}
+
+/// The subject without the prefix of a routed reply.
+fn without_route(subject: &[u8]) -> &[u8] {
+    routed_reply(subject).map_or(subject, |way| way.subject)
 }
 
 /// The subject filter of the records of MQTT sessions that are stored in a domain, which may be
@@ -153,10 +166,8 @@ impl Subjects {
         if self.denied().any(matches) {
             return false;
         }
-        // Service replies and JetStream acks bypass the allow list.
         self.allow.is_empty()
             || self.allow.iter().any(matches)
-            || [&b"_R_."[..], b"$JS.ACK."].iter().any(|p| subject.starts_with(p))
             || (!self.restricts_mqtt && is_mqtt(subject))
     }
 
@@ -295,7 +306,7 @@ mod tests {
             let queue = queue.map(str::as_bytes);
             assert_eq!(rules.allow_interest(subject.as_bytes(), queue), interest, "{subject}");
         }
-        assert!(rules.allow_message(b"a.b") && rules.allow_message(b"_R_.x"));
+        assert!(rules.allow_message(b"a.b"));
         assert!(!rules.allow_message(b"a.secret") && !rules.allow_message(b"z"));
         let group = Subjects::new(Some(&lists(&[], &["c g"])));
         assert!(group.allow_interest(b"c", None) && group.allow_interest(b"c", Some(b"h")));
@@ -345,5 +356,18 @@ mod tests {
         assert!(spoke.out.allow_message(b"up.a") && !spoke.out.allow_message(b"up.own"));
         assert!(spoke.told.allow_interest(b"down.a", None));
         assert!(!spoke.told.allow_interest(b"up.a", None));
+    }
+
+    /// A leafnode that was limited to `ok.>` emptied work queues, and read what services answered
+    /// to other accounts.
+    #[test]
+    fn acknowledgements_and_responses_need_permission() {
+        for (allow, expected) in [(["ok.>", "_INBOX.>"], false), (["$JS.ACK.S.>", "_R_.>"], true)] {
+            let rules = Subjects::new(Some(&lists(&allow, &[])));
+            for subject in ["$JS.ACK.S.c.1.1.1.1.0", "_R_.a.b", "_GR_.aaaaaa.bbbbbb._R_.a.b"] {
+                assert!(is_ack_or_response(subject.as_bytes()), "{subject}");
+                assert_eq!(rules.allow_message(subject.as_bytes()), expected, "{subject}");
+            }
+        }
     }
 }

@@ -50,6 +50,15 @@ impl Leaf {
         self.interest.subscribe(self.link_state.server.core(), &established.link, account, &what);
     }
 
+    /// Logs a forbidden message that a well-behaved server may send. The link stays, because that
+    /// server has other clients too.
+    #[cold]
+    fn drop_forbidden(&self, subject: &[u8]) {
+        let text = "Publish Violation - Subject";
+        let quoted = quote_bytes(subject);
+        self.shared.limited_warn(text, format_args!("{text} {quoted}"));
+    }
+
     /// Handles a subscription or message that the peer has no permission for: a hub closes the
     /// connection, a spoke ignores it.
     #[cold]
@@ -138,6 +147,9 @@ impl LinkInput for Leaf {
         if !is_routed_reply && !established.rules.taken.allow_for_any(message.subject, &queues) {
             let responses = established.link.responses.as_ref();
             if !responses.is_some_and(|a| a.lock().takes_reply(message.subject, Instant::now())) {
+                if rules::is_ack_or_response(message.subject) {
+                    return self.drop_forbidden(message.subject);
+                }
                 return self.violation(io, "Publish", message.subject);
             }
         }
