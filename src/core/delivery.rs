@@ -726,7 +726,7 @@ impl Fanout {
             seed,
             |sub| {
                 steps::add(1);
-                lookups.member(sub, members.len(), message, exports)
+                lookups.member(sub, message, exports)
             },
             deliver,
             |sub| lookups.has_plain(sub),

@@ -65,7 +65,7 @@ impl ForwardedTraffic {
     }
 }
 
-fn shadow_of(subscription: &Subscription) -> Option<&Shadow> {
+pub(super) fn shadow_of(subscription: &Subscription) -> Option<&Shadow> {
     match &subscription.to {
         Destination::Shadow(shadow) => Some(shadow),
         _ => None,
@@ -105,27 +105,6 @@ pub(super) fn target(subscription: &Subscription) -> Target<'_> {
     };
     let distance = if link.kind == Kind::Gateway { link.shown.distance() } else { 0 };
     Target { side: link.side(), cluster: subscription.origin(), distance, denied: false }
-}
-
-/// Like `target` for a member of a queue group; one that must not get the message is marked so that
-/// it is not chosen. `exports` is whether the message may go to accounts that import it as a
-/// stream.
-#[inline]
-pub(super) fn member<'m>(
-    subscription: &'m Subscription,
-    message: &Message<'_>,
-    exports: bool,
-) -> Target<'m> {
-    let denied = subscription.link().is_some_and(|link| match shadow_of(subscription) {
-        // The subscriptions of a closed link may take a moment to go.
-        _ if link.egress.is_closed() => true,
-        None => !link.filter.sends(&[], message.routed_by(), subscription.queue()),
-        Some(shadow) => {
-            let subject = shadow.import.delivered_subject(message.routed_by());
-            !exports || !link.filter.sends(&[], &subject, subscription.queue())
-        }
-    });
-    Target { denied, ..target(subscription) }
 }
 
 /// Whether a subscriber would take a JetStream delivery that shows `subject` for a message

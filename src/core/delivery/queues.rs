@@ -4,18 +4,34 @@
 //! nothing that takes as long as one of these may be repeated for each group or slot.
 
 use super::Message;
-use super::links::{member, target};
+use super::links::{shadow_of, target};
+use crate::core::peers::Link;
 use crate::core::subscription::{Destination, Subscription};
+use ::sublist::{Subscription as _, steps};
 use cluster::links::forwarding::Target;
+use cluster::links::leafnodes::rules::Groups;
 use std::cell::{OnceCell, RefCell};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Up to this many chosen groups are searched without an index.
 const MAX_SEARCHED_NAMES: usize = 32;
-/// Beyond this product of a group's slots and the subject's length, permissions are checked once
-/// for a member instead of once for each of its slots.
-const MAX_RECHECKED_BYTES: usize = 256 * 1024;
+/// A check of a link's permissions that takes more [`steps`] is not repeated for the same message.
+/// Remembering a cheaper one would cost more than it saves.
+const MAX_REPEATED_STEPS: usize = 32;
+/// So many bytes of subjects and queue names count as one step.
+const BYTES_PER_STEP: usize = 16;
+
+/// The id of a link, and the address of the stream import that gives the message its subject there.
+type LinkAndImport = (u64, Option<usize>);
+
+/// What the permissions of one link say about the message.
+struct Verdict {
+    groups: Groups,
+    /// Whether `groups` has the group of a member, by its address. A member can have many slots.
+    members: BTreeMap<usize, bool>,
+}
 
 /// Indexes that are built when they are first needed; most messages need none.
 pub(super) struct QueueLookups<'a> {
@@ -24,8 +40,8 @@ pub(super) struct QueueLookups<'a> {
     chosen_index: OnceCell<BTreeSet<&'a [u8]>>,
     /// The ids of the links among `plain`.
     plain_links: OnceCell<BTreeSet<u64>>,
-    /// Whether a member must not get the message, by its address.
-    denied: OnceCell<RefCell<BTreeMap<usize, bool>>>,
+    /// The verdicts that were costly.
+    verdicts: OnceCell<RefCell<BTreeMap<LinkAndImport, Verdict>>>,
 }
 
 impl<'a> QueueLookups<'a> {
@@ -38,7 +54,7 @@ impl<'a> QueueLookups<'a> {
             plain,
             chosen_index: OnceCell::new(),
             plain_links: OnceCell::new(),
-            denied: OnceCell::new(),
+            verdicts: OnceCell::new(),
         }
     }
 
@@ -58,22 +74,47 @@ impl<'a> QueueLookups<'a> {
         self.plain_links.get_or_init(|| links.collect()).contains(&id)
     }
 
-    /// Returns [`member`] for one of a group's `slots`.
+    /// Like [`target`] for a member of a queue group; one that must not get the message is marked so
+    /// that it is not chosen. `exports` is whether the message may go to accounts that import it as
+    /// a stream.
     #[inline]
     pub(super) fn member<'m>(
         &self,
-        subscription: &'m Arc<Subscription>,
-        slots: usize,
+        subscription: &'m Subscription,
         message: &Message<'_>,
         exports: bool,
     ) -> Target<'m> {
-        if slots.saturating_mul(message.routed_by().len()) <= MAX_RECHECKED_BYTES {
-            return member(subscription, message, exports);
-        }
-        let mut known = self.denied.get_or_init(RefCell::default).borrow_mut();
-        let entry = known.entry(Arc::as_ptr(subscription).addr());
-        let denied = *entry.or_insert_with(|| member(subscription, message, exports).denied);
+        let denied = subscription.link().is_some_and(|link| {
+            // The subscriptions of a closed link may take a moment to go.
+            link.egress.is_closed()
+                || (!exports && shadow_of(subscription).is_some())
+                || (link.filter.is_active() && !self.permits(link, subscription, message))
+        });
         Target { denied, ..target(subscription) }
+    }
+
+    /// Whether the permissions of `link` let the message go to one of its queue subscriptions.
+    fn permits(&self, link: &Link, member: &Subscription, message: &Message<'_>) -> bool {
+        let import = shadow_of(member).map(|shadow| &shadow.import);
+        let key = (link.id, import.map(|import| Arc::as_ptr(import).addr()));
+        let queue = member.queue().unwrap_or_default();
+
+        let mut verdicts = self.verdicts.get_or_init(RefCell::default).borrow_mut();
+        let Verdict { groups, members } = match verdicts.entry(key) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                let published = message.routed_by();
+                let imported = import.map(|import| import.delivered_subject(published));
+                let subject = imported.as_deref().unwrap_or(published);
+                let (spent, groups) = steps::of(|| link.filter.groups(subject));
+                let bytes = published.len().max(subject.len()) + queue.len();
+                if spent + bytes / BYTES_PER_STEP <= MAX_REPEATED_STEPS {
+                    return groups.contains(queue);
+                }
+                unknown.insert(Verdict { groups, members: BTreeMap::new() })
+            }
+        };
+        *members.entry(std::ptr::from_ref(member).addr()).or_insert_with(|| groups.contains(queue))
     }
 }
 

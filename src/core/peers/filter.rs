@@ -1,7 +1,7 @@
 //! Which messages may go out on a link. Its reactor replaces the rules; every publisher reads them.
 
 use cluster::links::gateways::optimistic::Refusals;
-use cluster::links::leafnodes::rules::Subjects;
+use cluster::links::leafnodes::rules::{Groups, Subjects};
 use cluster::links::permissions::Permissions;
 use parking_lot::RwLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,16 +40,32 @@ impl Filter {
         self.active.store(active, Ordering::Relaxed);
     }
 
-    /// Whether a message of the account may go out: for a queue group, or for plain subscriptions.
+    /// Whether the rules can keep any message back.
     #[inline]
-    pub fn sends(&self, account: &[u8], subject: &[u8], queue: Option<&[u8]>) -> bool {
-        !self.active.load(Ordering::Relaxed)
+    pub fn is_active(&self) -> bool {
+        self.active.load(Ordering::Relaxed)
+    }
+
+    /// Whether a message of the account may go out for plain subscriptions.
+    #[inline]
+    pub fn sends(&self, account: &[u8], subject: &[u8]) -> bool {
+        !self.is_active()
             || match &*self.rules.read() {
                 Rules::None => true,
                 Rules::Route(permissions) => permissions.sends(subject),
-                Rules::Leaf(subjects) => subjects.allow_for_queue(subject, queue),
-                Rules::Gateway(refusals) => queue.is_some() || refusals.sends(account, subject),
+                Rules::Leaf(subjects) => subjects.allow_message(subject),
+                Rules::Gateway(refusals) => refusals.sends(account, subject),
             }
+    }
+
+    /// The queue groups for which a message may go out.
+    #[inline]
+    pub fn groups(&self, subject: &[u8]) -> Groups {
+        match &*self.rules.read() {
+            Rules::Leaf(subjects) => subjects.groups(subject),
+            Rules::Route(permissions) if !permissions.sends(subject) => Groups::NONE,
+            Rules::None | Rules::Route(_) | Rules::Gateway(_) => Groups::ALL,
+        }
     }
 
     /// Reads or changes what a cluster in optimistic mode has refused; nothing for other links.

@@ -207,7 +207,7 @@ impl Link {
         let header = message.header();
         let domain =
             String::from_utf8_lossy(headers::get(header, mqtt::DOMAIN).unwrap_or_default());
-        !self.filter.sends(&[], mqtt_records(&domain).as_bytes(), None)
+        !self.filter.sends(&[], mqtt_records(&domain).as_bytes())
     }
 
     /// A request whose `Nats-Request-Info` names a local account, with the name that
@@ -255,7 +255,7 @@ impl Link {
         let subject = message.routed_by();
         if subject.is_empty()
             || self.egress.is_closed()
-            || (queues.is_empty() && !self.filter.sends(account.name.as_bytes(), subject, None))
+            || (queues.is_empty() && !self.filter.sends(account.name.as_bytes(), subject))
             || self.peer.as_ref().is_some_and(|peer| is_unreadable(peer, message))
         {
             return None;

@@ -1,6 +1,7 @@
 //! Validation of a leafnode peer's CONNECT and INFO.
 
 use crate::links::Reason;
+use parser::compat::json_read::SubjectLists;
 use parser::line::has_no_separator;
 use parser::link::{Info, LeafConnect};
 use std::time::Duration;
@@ -24,8 +25,8 @@ fn refusal(text: impl Into<String>, reason: Reason) -> Refusal {
 /// Validates the CONNECT of an authenticated leafnode.
 ///
 /// # Errors
-/// The peer is a client or a gateway, its cluster name is invalid or the same as ours, or its
-/// version is too old.
+/// The peer is a client or a gateway, its cluster name is invalid or the same as ours, its
+/// version is too old, or its deny list is too costly.
 pub fn validate_connect(
     connect: &LeafConnect,
     own_cluster: &str,
@@ -49,7 +50,25 @@ pub fn validate_connect(
             format!("connection rejected since minimum version required is \"{min_version}\"");
         return Err(refusal(text, Reason::MinimumVersionRequired));
     }
+    check_list(&connect.deny_pub)
+}
+
+/// Checks the publish and subscribe permissions of a leafnode's user, or those in an INFO.
+///
+/// # Errors
+/// A list would take too much memory, or too much time for each message.
+pub fn check_permissions(permissions: [Option<&SubjectLists>; 2]) -> Result<(), Refusal> {
+    for lists in permissions.into_iter().flatten() {
+        check_list(&lists.allow)?;
+        check_list(&lists.deny)?;
+    }
     Ok(())
+}
+
+fn check_list(texts: &[String]) -> Result<(), Refusal> {
+    super::list::check(texts).map_err(|excess| {
+        refusal(format!("leafnode permissions have {excess}"), Reason::ProtocolViolation)
+    })
 }
 
 /// Validates the first INFO of the server that a leafnode has connected to.

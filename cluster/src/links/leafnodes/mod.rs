@@ -11,6 +11,7 @@
 
 pub mod handshake;
 pub mod interest;
+mod list;
 pub mod remotes;
 pub mod rules;
 

@@ -4,9 +4,11 @@
 //! subscribe permissions to its interest. Both sides know these rules, and the connecting side adds
 //! its own.
 
+use super::list::{Entry, List, MAX_STEPS};
 use crate::links::gateways::replies::routed_reply;
 use parser::compat::json_read::SubjectLists;
-use sublist::subject::{is_subset_match, match_literal, subject_has_wildcard, subjects_collide};
+use std::sync::Arc;
+use sublist::subject::{Tokenized, subject_has_wildcard};
 
 /// The subjects of JetStream, KV and the object store. Each side has its own.
 const JETSTREAM: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
@@ -22,43 +24,67 @@ const MQTT_SESSIONS: [&str; 6] = [
     "$MQTT.sub.>",
 ];
 
+/// So many queue groups of an incoming message are looked at. A peer lists only allowed ones.
+const MAX_CHECKED_QUEUES: usize = 64;
+
 /// Subjects that are allowed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Subjects {
-    /// The allow list. An empty one allows all subjects.
-    allow: Vec<Entry>,
-    deny: Vec<Entry>,
+    /// The allow list. Without one, all subjects are allowed.
+    allow: Option<List>,
+    deny: List,
     /// Denied by this server, whatever the lists of the user are.
-    own_deny: Vec<Entry>,
+    own_deny: List,
     /// See [`Rules::restrict_mqtt`].
     restricts_mqtt: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Entry {
-    subject: Box<[u8]>,
-    /// The entry is only about the queue groups that match this name, which may have wildcards.
-    queue: Option<Box<[u8]>>,
+/// The queue groups for which messages on one subject may cross. Asking it takes no time for that
+/// subject, or for the entries about others.
+#[derive(Debug)]
+pub struct Groups {
+    /// The allowed names, or `None` for all.
+    allow: Option<Vec<Arc<[u8]>>>,
+    deny: Vec<Arc<[u8]>>,
 }
 
-impl Entry {
-    fn new(text: &str) -> Entry {
-        let mut parts = text.split_ascii_whitespace().map(str::as_bytes);
-        let subject = parts.next().unwrap_or_default().into();
-        Entry { subject, queue: parts.next().map(Into::into) }
+impl Groups {
+    /// Every queue group.
+    pub const ALL: Groups = Groups { allow: None, deny: Vec::new() };
+    /// No queue group.
+    pub const NONE: Groups = Groups { allow: Some(Vec::new()), deny: Vec::new() };
+
+    /// Whether messages may cross for the group of that name.
+    #[must_use]
+    #[inline]
+    pub fn contains(&self, queue: &[u8]) -> bool {
+        let has = |names: &[Arc<[u8]>]| !names.is_empty() && Queue::new(queue).is_among(names);
+        !has(&self.deny) && self.allow.as_deref().is_none_or(has)
+    }
+}
+
+/// The name of a queue group, for comparing it with many entries.
+struct Queue<'a> {
+    name: &'a [u8],
+    tokens: Tokenized<'a>,
+}
+
+impl<'a> Queue<'a> {
+    fn new(name: &'a [u8]) -> Queue<'a> {
+        Queue { name, tokens: Tokenized::new(name) }
     }
 
-    fn matches(&self, subject: &[u8]) -> bool {
-        // Every message is compared with the subjects of JetStream, and nearly all differ at once.
-        let first = self.subject.first();
-        (first == subject.first() || matches!(first, Some(b'*' | b'>')))
-            && match_literal(subject, &self.subject)
+    fn matches(&self, name: &[u8]) -> bool {
+        self.name == name || (subject_has_wildcard(name) && self.tokens.is_subset_of(name))
     }
 
-    fn is_about(&self, queue: Option<&[u8]>) -> bool {
-        let Some(own) = self.queue.as_deref() else { return true };
-        queue.is_some_and(|it| it == own || (subject_has_wildcard(own) && is_subset_match(it, own)))
+    fn is_among(&self, names: &[Arc<[u8]>]) -> bool {
+        names.iter().any(|name| self.matches(name))
     }
+}
+
+fn ends_with_full_wildcard(subject: &[u8]) -> bool {
+    subject == b">" || subject.ends_with(b".>")
 }
 
 /// Whether the subject is exempt from permissions: loop detection and gateway replies.
@@ -109,101 +135,123 @@ impl Subjects {
     /// Creates the rules from the lists of a user, or of an INFO.
     #[must_use]
     pub fn new(lists: Option<&SubjectLists>) -> Subjects {
-        let entries = |list: &[String]| list.iter().map(|text| Entry::new(text)).collect();
         lists.map_or_else(Subjects::default, |lists| Subjects {
-            allow: entries(&lists.allow),
-            deny: entries(&lists.deny),
+            allow: (!lists.allow.is_empty()).then(|| List::new(&lists.allow)),
+            deny: List::new(&lists.deny),
             ..Subjects::default()
         })
     }
 
     /// Replaces the lists of the user; what [`Subjects::deny`] has added stays.
     pub fn set_lists(&mut self, lists: Option<&SubjectLists>) {
-        let Subjects { allow, deny, .. } = Subjects::new(lists);
-        self.allow = allow;
-        self.deny = deny;
-    }
-
-    fn denied(&self) -> impl Iterator<Item = &Entry> {
-        self.deny.iter().chain(&self.own_deny)
+        let own_deny = self.own_deny.clone();
+        *self = Subjects { own_deny, restricts_mqtt: self.restricts_mqtt, ..Subjects::new(lists) };
     }
 
     /// Denies these subjects, whatever the lists of the user are.
     pub fn deny<'a>(&mut self, subjects: impl IntoIterator<Item = &'a str>) {
-        self.own_deny.extend(subjects.into_iter().map(Entry::new));
+        self.own_deny = self.own_deny.with(subjects);
     }
 
     /// Whether everything is allowed.
     #[must_use]
     pub fn is_everything(&self) -> bool {
-        self.allow.is_empty() && self.denied().next().is_none()
+        self.allow.is_none() && self.deny.is_empty() && self.own_deny.is_empty()
     }
 
-    /// Whether a message may cross for plain subscriptions.
+    /// The allow list, unless the subject bypasses it.
+    fn allow_list(&self, subject: &[u8]) -> Option<&List> {
+        self.allow.as_ref().filter(|_| self.restricts_mqtt || !is_mqtt(subject))
+    }
+
+    /// Whether an entry without a queue group matches the subject, or its MQTT topic.
+    #[inline]
+    fn is_listed(&self, list: &List, subject: &[u8]) -> bool {
+        !list.is_empty()
+            && (list.has_plain(subject)
+                || self.mqtt_topic(subject).is_some_and(|topic| list.has_plain(topic)))
+    }
+
+    /// Whether a message may cross for plain subscriptions. The prefix of a routed reply does not
+    /// count.
     #[must_use]
     pub fn allow_message(&self, subject: &[u8]) -> bool {
-        self.allow_for_queue(subject, None)
+        let subject = without_route(subject);
+        !self.is_listed(&self.deny, subject)
+            && !self.is_listed(&self.own_deny, subject)
+            && self.allow_list(subject).is_none_or(|list| self.is_listed(list, subject))
     }
 
     /// Whether a message may cross for plain subscriptions or for one of the queue groups that it
     /// lists.
     #[must_use]
     pub fn allow_for_any(&self, subject: &[u8], queues: &[&[u8]]) -> bool {
-        self.allow_message(subject)
-            || queues.iter().any(|&queue| self.allow_for_queue(subject, Some(queue)))
-    }
-
-    /// Whether a message may cross for that queue group. The prefix of a routed reply does not
-    /// count.
-    #[must_use]
-    pub fn allow_for_queue(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
-        let subject = routed_reply(subject).map_or(subject, |way| way.subject);
-        let topic = self.mqtt_topic(subject);
-        let matches = |entry: &Entry| {
-            (entry.matches(subject) || topic.is_some_and(|it| entry.matches(it)))
-                && entry.is_about(queue)
-        };
-        if self.denied().any(matches) {
-            return false;
-        }
-        self.allow.is_empty()
-            || self.allow.iter().any(matches)
-            || (!self.restricts_mqtt && is_mqtt(subject))
-    }
-
-    /// Whether a subscription may cross. A wildcard may if it overlaps an allowed subject, because
-    /// each message is checked too.
-    #[must_use]
-    pub fn allow_interest(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
-        if is_exempt(subject) {
+        if self.allow_message(subject) {
             return true;
         }
+        let groups = self.groups(subject);
+        queues.iter().take(MAX_CHECKED_QUEUES).any(|queue| groups.contains(queue))
+    }
 
-        let wild = subject_has_wildcard(subject);
-        let denied =
-            |entry: &Entry| entry.is_about(queue) && is_subset_match(subject, &entry.subject);
-        if self.denied().any(denied) {
+    /// The queue groups for which a message may cross. The prefix of a routed reply does not count.
+    #[must_use]
+    pub fn groups(&self, subject: &[u8]) -> Groups {
+        let subject = without_route(subject);
+        let topic = self.mqtt_topic(subject);
+        let collect = |list: &List, names: &mut Vec<Arc<[u8]>>| {
+            let has_topic = topic.is_some_and(|topic| list.collect_queues(topic, names));
+            list.collect_queues(subject, names) || has_topic
+        };
+
+        let mut deny = Vec::new();
+        if collect(&self.deny, &mut deny) || collect(&self.own_deny, &mut deny) {
+            return Groups::NONE;
+        }
+        let Some(list) = self.allow_list(subject) else { return Groups { allow: None, deny } };
+
+        let mut names = Vec::new();
+        let allows_all = collect(list, &mut names);
+        Groups { allow: (!allows_all).then_some(names), deny }
+    }
+
+    /// Whether a subscription may cross. A wildcard may if it overlaps an allowed subject, or if it
+    /// would take long to find out, because each message is checked too.
+    #[must_use]
+    pub fn allow_interest(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        is_exempt(subject) || self.allow_within(subject, queue, MAX_STEPS)
+    }
+
+    /// Whether a part of a subscription is allowed, or `max_steps` are too few to rule that out.
+    fn allow_within(&self, subject: &[u8], queue: Option<&[u8]>, max_steps: usize) -> bool {
+        let queue = queue.map(Queue::new);
+        let is_about = |entry: &Entry| {
+            let name = entry.queue.as_deref();
+            name.is_none_or(|name| queue.as_ref().is_some_and(|queue| queue.matches(name)))
+        };
+
+        // An entry's `*` matches the token `>`, but denies only a part of what that stands for.
+        let is_open = ends_with_full_wildcard(subject);
+        let covers = |entry: &Entry| {
+            is_about(entry) && (!is_open || ends_with_full_wildcard(&entry.subject))
+        };
+        if self.deny.any_match(subject, covers) || self.own_deny.any_match(subject, covers) {
             return false;
         }
 
-        let allowed = |entry: &Entry| {
-            if wild {
-                subjects_collide(subject, &entry.subject)
+        let Some(list) = self.allow_list(subject) else { return true };
+        let overlaps = |filter: &[u8]| {
+            if subject_has_wildcard(filter) {
+                list.may_overlap(filter, max_steps, is_about)
             } else {
-                match_literal(subject, &entry.subject)
+                list.any_match(filter, is_about)
             }
         };
-        let entries = || self.allow.iter().filter(move |entry| entry.is_about(queue));
-        let has_topic = |topic| entries().any(|it| subjects_collide(topic, &it.subject));
-        self.allow.is_empty()
-            || entries().any(allowed)
-            || (!self.restricts_mqtt && is_mqtt(subject))
-            || self.mqtt_topic(subject).is_some_and(has_topic)
+        overlaps(subject) || self.mqtt_topic(subject).is_some_and(overlaps)
     }
 }
 
 /// The rules of one connection, as one side has them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Rules {
     /// Applies to outgoing messages and to the peer's subscriptions.
     pub out: Subjects,
@@ -224,10 +272,14 @@ impl Rules {
     ) -> Rules {
         let mut out = Subjects::new(subscribe);
         out.deny(unwanted.iter().map(String::as_str));
-        let mut rules = Rules { out, told: Subjects::new(publish), taken: Subjects::new(publish) };
+        let told = Subjects::new(publish);
+        let mut rules = Rules { out, taken: told.clone(), told };
         // A leafnode that may read the sessions here keeps its own devices' sessions here too.
-        let get = |prefix: &str| format!("{prefix}.API.STREAM.MSG.GET.$MQTT_sess").into_bytes();
-        if ![get("$JS"), get("$JS.*")].iter().any(|get| rules.taken.allow_interest(get, None)) {
+        let may_get = |prefix: &str| {
+            let get = format!("{prefix}.API.STREAM.MSG.GET.$MQTT_sess");
+            rules.taken.allow_within(get.as_bytes(), None, usize::MAX)
+        };
+        if !may_get("$JS") && !may_get("$JS.*") {
             rules.restrict_mqtt();
         }
         rules
@@ -328,7 +380,11 @@ mod tests {
         ] {
             let Entry { subject, queue } = Entry::new(text);
             assert_eq!(rules.allow_interest(&subject, queue.as_deref()), allowed, "{text}");
-            assert_eq!(rules.allow_for_queue(&subject, queue.as_deref()), allowed, "{text}");
+            let crosses = match queue {
+                Some(queue) => rules.groups(&subject).contains(&queue),
+                None => rules.allow_message(&subject),
+            };
+            assert_eq!(crosses, allowed, "{text}");
         }
         assert!(rules.allow_for_any(b"a", &[&b"q2"[..], &b"q1"[..]]));
         assert!(!rules.allow_for_any(b"a", &[&b"q2"[..]]) && rules.allow_for_any(b"c", &[]));
@@ -368,6 +424,23 @@ mod tests {
                 assert!(is_ack_or_response(subject.as_bytes()), "{subject}");
                 assert_eq!(rules.allow_message(subject.as_bytes()), expected, "{subject}");
             }
+        }
+    }
+
+    #[test]
+    fn a_wildcard_is_denied_only_by_an_entry_that_covers_it() {
+        let rules = Subjects::new(Some(&lists(&[], &["a.*", "b.>"])));
+        for (subject, allowed) in [("a.*", false), ("a.>", true), ("b.*.>", false), (">", true)] {
+            assert_eq!(rules.allow_interest(subject.as_bytes(), None), allowed, "{subject}");
+        }
+    }
+
+    #[test]
+    fn a_long_or_invalid_allow_list_gives_no_further_rights() {
+        let allow = (0..2 * MAX_STEPS).map(|n| format!("$JS.{n}.API.INFO")).collect();
+        for publish in [SubjectLists { allow, deny: Vec::new() }, lists(&["a..b"], &[])] {
+            let taken = Rules::of_acceptor(Some(&publish), None, &[]).taken;
+            assert!(!taken.allow_message(b"a") && !taken.allow_message(b"$MQTT.sess.x"));
         }
     }
 }

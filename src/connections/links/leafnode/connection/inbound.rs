@@ -3,7 +3,7 @@
 use super::*;
 use crate::connections::links::tls::names_user;
 use crate::core::server::Notice;
-use cluster::links::leafnodes::handshake::check_cluster_name;
+use cluster::links::leafnodes::handshake::{check_cluster_name, check_permissions};
 
 /// A server sends one INFO before it logs in. Compressed, thousands cost a stranger a few bytes.
 const MAX_EARLY_INFOS: u8 = 8;
@@ -269,6 +269,10 @@ impl Leaf {
         let configured = permissions.as_ref().map(|permissions| permissions.configured());
         let publish = lists(configured.and_then(|c| c.publish.as_ref()), true);
         let subscribe = lists(configured.and_then(|c| c.subscribe.as_ref()), false);
+        if let Err(refusal) = check_permissions([publish.as_ref(), subscribe.as_ref()]) {
+            return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
+        }
+
         let welcome = Info {
             connect_info: true,
             max_payload: max_payload(server.core(), &account, &self.login),

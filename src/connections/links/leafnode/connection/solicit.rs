@@ -4,6 +4,7 @@
 use super::*;
 use crate::connections::links::dial;
 use crate::connections::links::leafnode::credentials::credentials;
+use cluster::links::leafnodes::handshake::check_permissions;
 
 impl Leaf {
     /// Waits for the remote server's first INFO; over WebSocket, requests the upgrade first.
@@ -31,6 +32,10 @@ impl Leaf {
 
     /// Handles an INFO from the dialed server.
     pub(super) fn dialed_info(&mut self, io: &mut Io<'_>, info: Info) {
+        if let Err(refusal) = check_permissions([info.export.as_ref(), info.import.as_ref()]) {
+            return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
+        }
+
         let Some(dialed) = &self.dialed else { return };
         let remote_id = dialed.remote.id;
         let is_websocket = self.websocket.is_some();

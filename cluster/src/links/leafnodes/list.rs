@@ -1,0 +1,223 @@
+//! One allow or deny list of a leafnode connection.
+//!
+//! A tenant writes these lists, in a JWT or a CONNECT, and chooses the subjects too. So a long list
+//! is indexed, [`check`] bounds what an index cannot, and searches count their [`steps`].
+
+use std::sync::Arc;
+use sublist::gsl::{GenericSublist, Patterns};
+use sublist::steps;
+use sublist::subject::{is_valid_subject, match_literal, num_tokens, subjects_overlap};
+
+/// Up to this many entries are searched without an index, which is faster. Nearly every connection
+/// has a few, for JetStream and MQTT.
+const MAX_SCANNED: usize = 16;
+/// Comparing so many bytes counts as one step.
+const BYTES_PER_STEP: usize = 16;
+
+/// The most [`Patterns::steps`] of a list. It allows every placement of `*` in nine tokens.
+pub(super) const MAX_STEPS: usize = 1_024;
+/// The most tokens of a list. Each can take a node of the index.
+const MAX_TOKENS: usize = 128 * 1_024;
+/// The most bytes of a list's queue names, which are compared one by one.
+const MAX_QUEUE_BYTES: usize = 16 * 1_024;
+/// The bytes that each queue name counts beyond its length.
+const QUEUE_OVERHEAD_BYTES: usize = 8;
+
+/// A subject, perhaps with a queue group.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Entry {
+    pub(super) subject: Box<[u8]>,
+    /// The entry is only about the queue groups that match this name, which may have wildcards.
+    pub(super) queue: Option<Arc<[u8]>>,
+}
+
+impl Entry {
+    pub(super) fn new(text: &str) -> Entry {
+        let mut parts = text.split_ascii_whitespace().map(str::as_bytes);
+        let subject = parts.next().unwrap_or_default().into();
+        Entry { subject, queue: parts.next().map(Into::into) }
+    }
+}
+
+/// Distinct entries with valid subjects. A clone shares them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct List {
+    entries: Arc<[Entry]>,
+    /// The positions of the entries by subject, if there are more than [`MAX_SCANNED`].
+    index: Option<Arc<GenericSublist<usize>>>,
+}
+
+impl List {
+    pub(super) fn new(texts: &[String]) -> List {
+        List::of(texts.iter().map(|text| Entry::new(text)))
+    }
+
+    /// Skips invalid subjects, as the permissions of a client do.
+    fn of(entries: impl Iterator<Item = Entry>) -> List {
+        let mut entries: Vec<Entry> = entries.filter(|it| is_valid_subject(&it.subject)).collect();
+        entries.sort_unstable();
+        entries.dedup();
+
+        let index = (entries.len() > MAX_SCANNED).then(|| {
+            let mut index = GenericSublist::new();
+            for (position, entry) in entries.iter().enumerate() {
+                let inserted = index.insert(&entry.subject, position);
+                debug_assert!(inserted.is_ok(), "only invalid subjects are refused");
+            }
+            Arc::new(index)
+        });
+        List { entries: entries.into(), index }
+    }
+
+    /// Returns the list with further entries.
+    pub(super) fn with<'a>(&self, texts: impl IntoIterator<Item = &'a str>) -> List {
+        List::of(self.entries.iter().cloned().chain(texts.into_iter().map(Entry::new)))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Calls `visit` for each entry that matches `subject`, whose wildcards are ordinary tokens.
+    #[inline]
+    pub(super) fn matching(&self, subject: &[u8], mut visit: impl FnMut(&Entry)) {
+        let reading = 1 + subject.len() / BYTES_PER_STEP;
+        if let Some(index) = &self.index {
+            let visited = index.match_counting(subject, |position| {
+                if let Some(entry) = self.entries.get(*position) {
+                    visit(entry);
+                }
+            });
+            return steps::add(reading + visited);
+        }
+
+        for entry in self.entries.iter() {
+            // Every message is compared with the subjects of JetStream, and nearly all differ at once.
+            let first = entry.subject.first();
+            if first == subject.first() || matches!(first, Some(b'*' | b'>')) {
+                steps::add(reading);
+                if match_literal(subject, &entry.subject) {
+                    visit(entry);
+                }
+            }
+        }
+    }
+
+    /// Whether a [matching](List::matching) entry `counts`.
+    #[inline]
+    pub(super) fn any_match(&self, subject: &[u8], counts: impl Fn(&Entry) -> bool) -> bool {
+        let mut is_found = false;
+        self.matching(subject, |entry| is_found = is_found || counts(entry));
+        is_found
+    }
+
+    /// Whether an entry without a queue group matches `subject`.
+    #[inline]
+    pub(super) fn has_plain(&self, subject: &[u8]) -> bool {
+        self.any_match(subject, |entry| entry.queue.is_none())
+    }
+
+    /// Appends the queue names of the entries that match `subject`. Returns whether an entry without
+    /// one matches.
+    #[inline]
+    pub(super) fn collect_queues(&self, subject: &[u8], names: &mut Vec<Arc<[u8]>>) -> bool {
+        let mut has_plain = false;
+        self.matching(subject, |entry| match &entry.queue {
+            Some(name) => {
+                steps::add(1 + name.len() / BYTES_PER_STEP);
+                names.push(name.clone());
+            }
+            None => has_plain = true,
+        });
+        has_plain
+    }
+
+    /// Whether an entry that overlaps `filter` `counts`, or `max_steps` are too few to rule it out.
+    pub(super) fn may_overlap(
+        &self,
+        filter: &[u8],
+        max_steps: usize,
+        counts: impl Fn(&Entry) -> bool,
+    ) -> bool {
+        let Some(index) = &self.index else {
+            return self
+                .entries
+                .iter()
+                .any(|it| subjects_overlap(filter, &it.subject) && counts(it));
+        };
+        let mut left = max_steps;
+        let goes_on = |position: &usize| !self.entries.get(*position).is_some_and(&counts);
+        let has_none = index.overlapping_within(filter, &mut left, goes_on);
+        steps::add(max_steps - left);
+        has_none != Some(true)
+    }
+}
+
+/// Checks that the index of a list is of bounded size, and each search in it of bounded time. The
+/// error says what the list has too much of.
+pub(super) fn check(texts: &[String]) -> Result<(), &'static str> {
+    let entries: Vec<Entry> = texts.iter().map(|text| Entry::new(text)).collect();
+    let subjects = entries.iter().map(|entry| &*entry.subject);
+    let queues = entries.iter().filter_map(|entry| entry.queue.as_deref());
+
+    if subjects.clone().map(num_tokens).sum::<usize>() > MAX_TOKENS {
+        Err("too many tokens")
+    } else if Patterns::of(subjects).steps > MAX_STEPS {
+        Err("wildcards in too many different places")
+    } else if queues.map(|it| it.len() + QUEUE_OVERHEAD_BYTES).sum::<usize>() > MAX_QUEUE_BYTES {
+        Err("too many queue groups")
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn texts(count: usize, text: impl Fn(usize) -> String) -> Vec<String> {
+        (0..count).map(text).collect()
+    }
+
+    #[test]
+    fn an_index_finds_what_a_scan_finds() {
+        let subjects = ["a", "b", "*", ">", "a.b", "a.*", "*.b", "a.>", "a.b.c", "*.*.>", "*z"];
+        let padding = List::new(&texts(MAX_SCANNED, |n| format!("padding q{n}")));
+        for entry in subjects {
+            let scanned = List::default().with([entry, "", "a..b"]);
+            let indexed = padding.with([entry, "", "a..b"]);
+            assert!(scanned.index.is_none() && indexed.index.is_some());
+            for subject in subjects {
+                let answers = |list: &List| {
+                    let subject = subject.as_bytes();
+                    let overlaps = list.may_overlap(subject, MAX_STEPS, |it| it.queue.is_none());
+                    (list.has_plain(subject), overlaps)
+                };
+                assert_eq!(answers(&indexed), answers(&scanned), "{subject} in {entry}");
+            }
+        }
+    }
+
+    /// Each entry was compared with the whole subject.
+    #[test]
+    fn a_search_takes_no_time_for_each_entry() {
+        let list = List::new(&texts(10_000, |n| format!("*.{n}")));
+        let subject = format!("{}.b", "a".repeat(4_000));
+        let (spent, is_found) = steps::of(|| list.has_plain(subject.as_bytes()));
+        assert!(!is_found && spent < MAX_STEPS, "{spent}");
+
+        assert!(list.may_overlap(b"a.*.b", MAX_STEPS, |_| true));
+        assert!(!list.may_overlap(b"a.*.b", usize::MAX, |_| true));
+    }
+
+    #[test]
+    fn only_lists_that_an_index_does_not_help_are_refused() {
+        assert_eq!(check(&texts(30_000, |n| format!("site.{n}.*.>"))), Ok(()));
+        assert_eq!(check(&texts(500, |n| format!("work.{n} workers-{n}"))), Ok(()));
+
+        let mixed = |n: usize| format!("{n:010b}z").replace('0', "a.").replace('1', "*.");
+        assert_eq!(check(&texts(1_024, mixed)), Err("wildcards in too many different places"));
+        assert_eq!(check(&texts(2_000, |n| format!("> q{n}"))), Err("too many queue groups"));
+        assert_eq!(check(&["a.".repeat(MAX_TOKENS)]), Err("too many tokens"));
+    }
+}
