@@ -74,6 +74,18 @@ impl List {
         List::of(self.entries.iter().cloned().chain(texts.into_iter().map(Entry::new)))
     }
 
+    /// Returns the entries that no entry with a queue group matches. It is empty if the list names
+    /// no queue group at all.
+    pub(super) fn beyond_groups(&self) -> List {
+        let grouped = self.entries.iter().filter(|entry| entry.queue.is_some());
+        let grouped =
+            List::of(grouped.map(|it| Entry { subject: it.subject.clone(), queue: None }));
+        if grouped.is_empty() {
+            return grouped;
+        }
+        List::of(self.entries.iter().filter(|entry| !grouped.has_plain(&entry.subject)).cloned())
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

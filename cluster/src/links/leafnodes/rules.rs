@@ -32,6 +32,9 @@ const MAX_CHECKED_QUEUES: usize = 64;
 pub struct Subjects {
     /// The allow list. Without one, all subjects are allowed.
     allow: Option<List>,
+    /// The allowed subjects that a client could subscribe to in any queue group, although other
+    /// entries name groups. With `[">", "work mine"]`, each group gets `work` through `>`.
+    any_group: List,
     deny: List,
     /// Denied by this server, whatever the lists of the user are.
     own_deny: List,
@@ -135,11 +138,14 @@ impl Subjects {
     /// Creates the rules from the lists of a user, or of an INFO.
     #[must_use]
     pub fn new(lists: Option<&SubjectLists>) -> Subjects {
-        lists.map_or_else(Subjects::default, |lists| Subjects {
-            allow: (!lists.allow.is_empty()).then(|| List::new(&lists.allow)),
+        let Some(lists) = lists else { return Subjects::default() };
+        let allow = List::new(&lists.allow);
+        Subjects {
+            any_group: allow.beyond_groups(),
+            allow: (!lists.allow.is_empty()).then_some(allow),
             deny: List::new(&lists.deny),
             ..Subjects::default()
-        })
+        }
     }
 
     /// Replaces the lists of the user; what [`Subjects::deny`] has added stays.
@@ -210,7 +216,8 @@ impl Subjects {
         let Some(list) = self.allow_list(subject) else { return Groups { allow: None, deny } };
 
         let mut names = Vec::new();
-        let allows_all = collect(list, &mut names);
+        let allows_all = collect(list, &mut names)
+            && (names.is_empty() || self.is_listed(&self.any_group, subject));
         Groups { allow: (!allows_all).then_some(names), deny }
     }
 
@@ -218,7 +225,18 @@ impl Subjects {
     /// would take long to find out, because each message is checked too.
     #[must_use]
     pub fn allow_interest(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
-        is_exempt(subject) || self.allow_within(subject, queue, MAX_STEPS)
+        is_exempt(subject)
+            || (self.allow_joining(subject, queue) && self.allow_within(subject, queue, MAX_STEPS))
+    }
+
+    /// Whether a subscription may have its queue group. As for a client, allow entries that match
+    /// its subject and name groups exclude all other groups.
+    #[must_use]
+    pub fn allow_joining(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        let (Some(list), Some(queue)) = (self.allow_list(subject), queue) else { return true };
+        let mut names = Vec::new();
+        list.collect_queues(subject, &mut names);
+        names.is_empty() || Queue::new(queue).is_among(&names)
     }
 
     /// Whether a part of a subscription is allowed, or `max_steps` are too few to rule that out.

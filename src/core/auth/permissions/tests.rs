@@ -1,6 +1,8 @@
 //! The decision tables of publish and subscribe permissions.
 
 use super::*;
+use cluster::links::leafnodes::rules::Subjects;
+use parser::compat::json_read::SubjectLists;
 
 fn subjects(list: &[&str]) -> Vec<String> {
     list.iter().map(|&s| s.to_owned()).collect()
@@ -228,4 +230,35 @@ fn entries_are_a_subject_and_perhaps_a_queue_group() {
 fn an_empty_list_of_subscriptions_allows_everything() {
     let configured = Configured { subscribe: Some(rule(Some(&[]), &[])), ..Configured::default() };
     assert!(Permissions::compile(&configured).0.may_subscribe(b"foo.>", b"q"));
+}
+
+/// A leafnode could join queue groups that its user could not join as a client.
+#[test]
+fn a_leafnode_may_subscribe_to_and_get_what_a_client_may() {
+    let entries = [">", "w.>", "w.*", "w.a", "w.a mine", "w.* mine", "w.> v.*", "x mine"];
+    let pairs = entries.iter().flat_map(|first| entries.map(|second| [*first, second]));
+    for allow in pairs {
+        for deny in entries {
+            let client = subscribing(&allow, &[deny]);
+            let lists = SubjectLists { allow: subjects(&allow), deny: subjects(&[deny]) };
+            let leafnode = Subjects::new(Some(&lists));
+
+            for name in ["", "mine", "v.1", "other"] {
+                let case = format!("group {name:?} with {allow:?} but not {deny}");
+                let queue = name.as_bytes();
+                let group = (!queue.is_empty()).then_some(queue);
+                let joins = leafnode.allow_interest(b"w.a", group);
+                assert_eq!(joins, client.may_subscribe(b"w.a", queue), "{case}");
+
+                let filters = [">", "w.>", "w.*", "w.a"];
+                let client_gets = !client.denies(b"w.a", queue)
+                    && filters.iter().any(|it| client.may_subscribe(it.as_bytes(), queue));
+                let leafnode_gets = match group {
+                    Some(group) => leafnode.groups(b"w.a").contains(group),
+                    None => leafnode.allow_message(b"w.a"),
+                };
+                assert_eq!(leafnode_gets, client_gets, "{case}");
+            }
+        }
+    }
 }

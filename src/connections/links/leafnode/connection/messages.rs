@@ -20,10 +20,13 @@ impl Leaf {
             self.delay = Some(Delay::LOOP);
             return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
         }
-        let allowed = subject_has_wildcard(what.subject)
-            || established.rules.out.allow_interest(what.subject, what.queue);
-        if !allowed {
-            if established.rules.out.allow_interest(what.subject, None) {
+        let out = &established.rules.out;
+        if subject_has_wildcard(what.subject) {
+            if !out.allow_joining(what.subject, what.queue) {
+                return;
+            }
+        } else if !out.allow_interest(what.subject, what.queue) {
+            if out.allow_interest(what.subject, None) {
                 // Only the queue group is denied. The Go server keeps such a connection too.
                 return;
             }
