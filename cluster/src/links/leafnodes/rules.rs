@@ -8,7 +8,7 @@ use super::list::{Entry, List, MAX_STEPS};
 use crate::links::gateways::replies::routed_reply;
 use parser::compat::json_read::SubjectLists;
 use std::sync::Arc;
-use sublist::subject::{Tokenized, subject_has_wildcard};
+use sublist::subject::{Tokenized, is_subset_match, subject_has_wildcard};
 
 /// The subjects of JetStream, KV and the object store. Each side has its own.
 const JETSTREAM: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
@@ -197,6 +197,24 @@ impl Subjects {
         }
         let groups = self.groups(subject);
         queues.iter().take(MAX_CHECKED_QUEUES).any(|queue| groups.contains(queue))
+    }
+
+    /// Whether an allowed message on `subject` stays allowed when the account maps it to `mapped`.
+    ///
+    /// A leafnode's permissions name the subjects on the wire. Operators rely on that: they allow
+    /// only `$JS.hub.API.>`, or deny `$JS.API.>` to keep two JetStreams apart, and use the domain.
+    /// So unless `is_strict`, the only denials that follow a message are those of a part of
+    /// JetStream, such as one call or bucket, which the subjects of a domain would make void.
+    #[must_use]
+    pub fn allow_mapped(&self, subject: &[u8], mapped: &[u8], is_strict: bool) -> bool {
+        if is_strict {
+            return !self.is_listed(&self.deny, without_route(mapped));
+        }
+        let is_part_of_jetstream = |entry: &Entry| {
+            let mut wholes = JETSTREAM.into_iter().map(str::as_bytes);
+            wholes.any(|whole| *entry.subject != *whole && is_subset_match(&entry.subject, whole))
+        };
+        !(subject.starts_with(b"$JS.") && self.deny.any_match(mapped, is_part_of_jetstream))
     }
 
     /// The queue groups for which a message may cross. The prefix of a routed reply does not count.
@@ -459,6 +477,26 @@ mod tests {
         for publish in [SubjectLists { allow, deny: Vec::new() }, lists(&["a..b"], &[])] {
             let taken = Rules::of_acceptor(Some(&publish), None, &[]).taken;
             assert!(!taken.allow_message(b"a") && !taken.allow_message(b"$MQTT.sess.x"));
+        }
+    }
+
+    #[test]
+    fn denials_follow_a_mapping_if_they_are_strict_or_about_a_part_of_jetstream() {
+        let delete = ("$JS.hub.API.STREAM.DELETE.S", "$JS.API.STREAM.DELETE.S");
+        let put = ("$JS.hub.API.$KV.b.k", "$KV.b.k");
+        // The last column: whether it is allowed by default, and if strict.
+        for (deny, (subject, mapped), expected) in [
+            ("$JS.API.STREAM.PURGE.*", delete, [true, true]),
+            ("$JS.API.STREAM.DELETE.*", delete, [false, false]),
+            ("$JS.API.>", delete, [true, false]),
+            ("$KV.b.>", put, [false, false]),
+            ("$KV.>", put, [true, false]),
+            ("$KV.b.>", ("old.k", "$KV.b.k"), [true, false]),
+            ("secret.>", ("old.x", "secret.x"), [true, false]),
+        ] {
+            let rules = Subjects::new(Some(&lists(&["$JS.hub.API.>", "old.>"], &[deny])));
+            let allows = |strict| rules.allow_mapped(subject.as_bytes(), mapped.as_bytes(), strict);
+            assert_eq!([false, true].map(allows), expected, "{subject} without {deny}");
         }
     }
 }

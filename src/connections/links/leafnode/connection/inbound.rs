@@ -286,7 +286,8 @@ impl Leaf {
 
         let mut rules =
             rules::Rules::of_acceptor(publish.as_ref(), subscribe.as_ref(), &connect.deny_pub);
-        if options.read_permissions {
+        self.is_strict = options.read_permissions;
+        if self.is_strict {
             rules.restrict_mqtt();
         }
         let responses = permissions.filter(|permissions| permissions.responses().is_some());

@@ -187,6 +187,12 @@ impl LinkInput for Leaf {
         };
         let is_mapped = !matches!(change, Mapped::Unchanged);
         self.traffic.add(fanout, state, account, message.payload.len());
+        if is_mapped
+            && self.permissions.is_some()
+            && !established.rules.taken.allow_mapped(subject, &mapped, self.is_strict)
+        {
+            return self.drop_forbidden(&mapped);
+        }
 
         let mut origin = Origin {
             spoke: !established.link.hub,

@@ -152,6 +152,8 @@ pub struct Leaf {
     early_infos: u8,
     /// The permissions of an accepted peer's user.
     permissions: Option<Arc<Permissions>>,
+    /// `read_permissions` was on when an accepted peer logged in.
+    is_strict: bool,
     /// The account to bind to if the pending check of a password from the leafnode block succeeds.
     checking: Option<Arc<Account>>,
     /// The dialed server's first INFO.
@@ -300,6 +302,7 @@ impl Leaf {
             connect: None,
             early_infos: 0,
             permissions: None,
+            is_strict: false,
             checking: None,
             info: None,
             interest: RemoteInterest::default(),
