@@ -516,3 +516,38 @@ fn allow_lists_of_a_token_and_deny_lists_of_a_remote_hold_for_wildcards() {
         pub L up.ok => all",
     );
 }
+
+/// A leafnode kept the default permissions that its account had when it connected.
+#[test]
+fn a_leafnode_reconnects_when_its_default_permissions_change() {
+    let mut signed = Signed::new();
+    let tenant = signed.account("X", &json!({}));
+    let denied = json!({ "pub": { "deny": ["up.no"] }, "sub": { "deny": ["down.no"] } });
+    let tighter = signed.token(&tenant, &json!({ "default_permissions": denied }));
+    let mappings = json!({ "old": [{ "subject": "up.mapped" }] });
+    let mapped = json!({ "default_permissions": denied, "mappings": mappings });
+    let mapped = signed.token(&tenant, &mapped);
+    let own = json!({ "bearer_token": true, "pub": { "allow": [">"] } });
+    signed.topology.set("own", user(&tenant, &tenant.key, &own).jwt);
+    signed.topology.set("tighter", tighter).set("mapped", mapped).run(
+        "start H hub {%trust %memory}
+        ours H
+        start L remote=H{%X_creds}
+        sub up H/%own up.*
+        sub down L down.*
+        pub L up.no => up
+        pub H/%own down.no => down
+        remember H
+        request H/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.UPDATE %tighter => data.code=200
+        new H
+        pub L up.ok => up
+        pub H/%own down.ok => down
+        pub L up.no =>
+        pub H/%own down.no =>
+        # Another change of the account leaves the link alone.
+        remember H
+        request H/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.UPDATE %mapped => data.code=200
+        pub L old => up:up.mapped
+        same H",
+    );
+}

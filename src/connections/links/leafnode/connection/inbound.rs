@@ -226,9 +226,7 @@ impl Leaf {
         let Some(connect) = self.connect.take() else {
             // The peer was already logged in. If its account or permissions changed, it must
             // reconnect.
-            let rights =
-                |of: &Option<Arc<Permissions>>| of.as_ref().map(|p| p.configured().clone());
-            let same = rights(&permissions) == rights(&self.permissions)
+            let same = self.has_permissions(permissions.as_deref())
                 && self
                     .established
                     .as_ref()

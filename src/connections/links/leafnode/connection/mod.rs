@@ -689,6 +689,9 @@ impl Leaf {
                 Verdict::Closed(reason) => return self.link_state.close(io, reason),
             }
         }
+        if self.has_stale_rules() {
+            return self.link_state.close(io, ClosedState::ClientClosed);
+        }
         self.apply_account(io);
     }
 

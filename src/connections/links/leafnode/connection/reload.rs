@@ -4,6 +4,7 @@
 use super::Leaf;
 use crate::base::closed::ClosedState;
 use crate::connections::links::route::manager::thresholds;
+use crate::core::auth::permissions::Permissions;
 use crate::core::peers::filter;
 use cluster::links::compression::{AfterReload, Mode, after_reload};
 use eventloop::Io;
@@ -23,6 +24,10 @@ impl Leaf {
         if self.established.is_none() {
             return;
         }
+        if self.has_stale_rules() {
+            return self.link_state.close(io, ClosedState::ClientClosed);
+        }
+
         let (tls, compression) = match &self.dialed {
             None => {
                 let tls =
@@ -46,6 +51,26 @@ impl Leaf {
             let step = self.login.renew(&self.shared);
             self.resume(io, step);
         }
+    }
+
+    /// Whether an accepted peer has logged in with these permissions.
+    pub(super) fn has_permissions(&self, permissions: Option<&Permissions>) -> bool {
+        self.permissions.as_deref().map(Permissions::configured)
+            == permissions.map(Permissions::configured)
+    }
+
+    /// Whether the same user would get other rules now. Both sides build theirs at the login, so
+    /// the peer must then reconnect.
+    pub(super) fn has_stale_rules(&self) -> bool {
+        let is_strict = self.link_state.server.core().options().read_permissions;
+        if self.permissions.is_some() && is_strict != self.is_strict {
+            return true;
+        }
+
+        let Some(user) = self.login.user() else { return false };
+        let Some(trust) = user.account.trust() else { return false };
+        user.token.as_ref().is_some_and(|token| token.default_permissions)
+            && !self.has_permissions(trust.default_permissions.as_deref())
     }
 
     fn change_compression(&mut self, io: &mut Io<'_>) {
