@@ -18,6 +18,7 @@ mod connection;
 mod deployment;
 mod forms;
 mod load;
+mod permissions;
 mod surfaces;
 mod tenant;
 mod values;
