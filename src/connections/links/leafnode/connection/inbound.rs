@@ -3,7 +3,7 @@
 use super::*;
 use crate::connections::links::tls::names_user;
 use crate::core::server::Notice;
-use cluster::links::leafnodes::handshake::check_cluster_name;
+use cluster::links::leafnodes::handshake::{check_cluster_name, check_permissions};
 
 /// A server sends one INFO before it logs in. Compressed, thousands cost a stranger a few bytes.
 const MAX_EARLY_INFOS: u8 = 8;
@@ -226,9 +226,7 @@ impl Leaf {
         let Some(connect) = self.connect.take() else {
             // The peer was already logged in. If its account or permissions changed, it must
             // reconnect.
-            let rights =
-                |of: &Option<Arc<Permissions>>| of.as_ref().map(|p| p.configured().clone());
-            let same = rights(&permissions) == rights(&self.permissions)
+            let same = self.has_permissions(permissions.as_deref())
                 && self
                     .established
                     .as_ref()
@@ -269,6 +267,10 @@ impl Leaf {
         let configured = permissions.as_ref().map(|permissions| permissions.configured());
         let publish = lists(configured.and_then(|c| c.publish.as_ref()), true);
         let subscribe = lists(configured.and_then(|c| c.subscribe.as_ref()), false);
+        if let Err(refusal) = check_permissions([publish.as_ref(), subscribe.as_ref()]) {
+            return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
+        }
+
         let welcome = Info {
             connect_info: true,
             max_payload: max_payload(server.core(), &account, &self.login),
@@ -282,7 +284,8 @@ impl Leaf {
 
         let mut rules =
             rules::Rules::of_acceptor(publish.as_ref(), subscribe.as_ref(), &connect.deny_pub);
-        if options.read_permissions {
+        self.is_strict = options.read_permissions;
+        if self.is_strict {
             rules.restrict_mqtt();
         }
         let responses = permissions.filter(|permissions| permissions.responses().is_some());

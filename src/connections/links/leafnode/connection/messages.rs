@@ -22,10 +22,13 @@ impl Leaf {
             self.delay = Some(Delay::LOOP);
             return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
         }
-        let allowed = subject_has_wildcard(what.subject)
-            || established.rules.out.allow_interest(what.subject, what.queue);
-        if !allowed {
-            if established.rules.out.allow_interest(what.subject, None) {
+        let out = &established.rules.out;
+        if subject_has_wildcard(what.subject) {
+            if !out.allow_joining(what.subject, what.queue) {
+                return;
+            }
+        } else if !out.allow_interest(what.subject, what.queue) {
+            if out.allow_interest(what.subject, None) {
                 // Only the queue group is denied. The Go server keeps such a connection too.
                 return;
             }
@@ -71,6 +74,15 @@ impl Leaf {
             });
         }
         publisher.hand_over();
+    }
+
+    /// Logs a forbidden message that a well-behaved server may send. The link stays, because that
+    /// server has other clients too.
+    #[cold]
+    fn drop_forbidden(&self, subject: &[u8]) {
+        let text = "Publish Violation - Subject";
+        let quoted = quote_bytes(subject);
+        self.shared.limited_warn(text, format_args!("{text} {quoted}"));
     }
 
     /// Handles a subscription or message that the peer has no permission for: a hub closes the
@@ -161,6 +173,9 @@ impl LinkInput for Leaf {
         if !is_routed_reply && !established.rules.taken.allow_for_any(message.subject, &queues) {
             let responses = established.link.responses.as_ref();
             if !responses.is_some_and(|a| a.lock().takes_reply(message.subject, Instant::now())) {
+                if rules::is_ack_or_response(message.subject) {
+                    return self.drop_forbidden(message.subject);
+                }
                 return self.violation(io, "Publish", message.subject);
             }
         }
@@ -195,6 +210,12 @@ impl LinkInput for Leaf {
         };
         let is_mapped = !matches!(change, Mapped::Unchanged);
         self.traffic.add(fanout, state, account, message.payload.len());
+        if is_mapped
+            && self.permissions.is_some()
+            && !established.rules.taken.allow_mapped(subject, &mapped, self.is_strict)
+        {
+            return self.drop_forbidden(&mapped);
+        }
 
         let mut origin = Origin {
             spoke: !established.link.hub,

@@ -158,6 +158,8 @@ pub struct Leaf {
     early_infos: u8,
     /// The permissions of an accepted peer's user.
     permissions: Option<Arc<Permissions>>,
+    /// `read_permissions` was on when an accepted peer logged in.
+    is_strict: bool,
     /// The account to bind to if the pending check of a password from the leafnode block succeeds.
     checking: Option<Arc<Account>>,
     /// The dialed server's first INFO.
@@ -306,6 +308,7 @@ impl Leaf {
             connect: None,
             early_infos: 0,
             permissions: None,
+            is_strict: false,
             checking: None,
             info: None,
             interest: RemoteInterest::default(),
@@ -694,6 +697,9 @@ impl Leaf {
                 }
                 Verdict::Closed(reason) => return self.link_state.close(io, reason),
             }
+        }
+        if self.has_stale_rules() {
+            return self.link_state.close(io, ClosedState::ClientClosed);
         }
         self.apply_account(io);
     }
