@@ -2,11 +2,11 @@
 
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, StreamAssignment};
+use jetstream::store::file::compression::StreamDecoder;
 use jetstream::util::time::DateTime;
-use std::io::Read;
 
 /// The longest assignment that is unpacked, in bytes.
-const MAX_UNPACKED: u64 = 64 << 20;
+const MAX_UNPACKED: usize = 64 << 20;
 
 /// An operation in the meta group's log.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,11 +30,22 @@ const REMOVE_CONSUMER: u8 = 3;
 const ASSIGN_CONSUMER_COMPRESSED: u8 = 9;
 const UPDATE_STREAM: u8 = 11;
 
-/// The content of an S2 stream, cut off at [`MAX_UNPACKED`].
+/// The content of an S2 stream, which may have up to [`MAX_UNPACKED`] bytes.
 pub(super) fn decompress(stream: &[u8]) -> Result<Vec<u8>, Malformed> {
+    // The reader of `minlz` calls itself for each chunk that it skips.
+    let mut decoder = StreamDecoder::default();
+    decoder.feed(stream);
+
     let mut content = Vec::new();
-    let read = minlz::Reader::new(stream).take(MAX_UNPACKED).read_to_end(&mut content);
-    read.map_err(|error| Malformed(error.to_string()))?;
+    while let Some(chunk) = decoder.next_chunk().map_err(|error| Malformed(error.to_string()))? {
+        if content.len() + chunk.len() > MAX_UNPACKED {
+            return Err(Malformed("compressed assignment is too large".to_owned()));
+        }
+        content.extend_from_slice(&chunk);
+    }
+    if !decoder.is_at_boundary() {
+        return Err(Malformed("compressed assignment is cut off".to_owned()));
+    }
     Ok(content)
 }
 

@@ -170,3 +170,16 @@ fn a_snapshot_is_the_same_after_a_restore_when_it_keeps_nothing_of_the_client() 
     assert!(again.stream("", "REC").is_some());
     assert_eq!(again.snapshot(), state.snapshot());
 }
+
+#[test]
+fn a_compressed_assignment_may_have_any_number_of_padding_chunks() {
+    let mut encoder = jetstream::store::file::compression::StreamEncoder::default();
+    let mut stream = Vec::new();
+    encoder.write(b"{}", &mut stream);
+    encoder.finish(&mut stream);
+    stream.extend([0xfe_u8, 0, 0, 0].repeat(200_000));
+    assert_eq!(super::op::decompress(&stream).expect("S2"), b"{}");
+
+    stream.pop();
+    assert!(super::op::decompress(&stream).is_err());
+}

@@ -21,6 +21,9 @@ use std::time::Instant;
 const PART_LEN: usize = 6;
 /// What all reply subjects begin with.
 pub const REPLY_PREFIX: &[u8] = b"_R_.";
+/// The longest chain of service imports or responses. Each hop is a nested delivery, so tenants
+/// must not control the recursion depth.
+pub(crate) const MAX_HOPS: usize = 64;
 /// The maximum number of responses that one account may owe; otherwise unanswered requests would
 /// pile up until they expire. A request is not delivered if its account already awaits more
 /// responses than the table has room left, so that some room always remains for other accounts.
@@ -263,12 +266,25 @@ impl Account {
     /// Whether any subscription would receive a message on that subject. For a service response,
     /// the interest in the requesting account decides.
     pub fn has_interest(&self, subject: &[u8]) -> bool {
-        match self.existing_responses() {
-            Some(responses) if subject.starts_with(&responses.prefix) => responses
-                .destination(subject)
-                .is_some_and(|(requestor, reply)| requestor.has_interest(&reply)),
-            _ => self.sublist().has_interest(subject),
+        let Some(responses) = self.responses_on(subject) else {
+            return self.sublist().has_interest(subject);
+        };
+
+        // A leafnode can name one response as the reply subject of the next, without end.
+        let mut next = responses.destination(subject);
+        for _ in 0..MAX_HOPS {
+            let Some((requestor, reply)) = next else { return false };
+            let Some(responses) = requestor.responses_on(&reply) else {
+                return requestor.sublist().has_interest(&reply);
+            };
+            next = responses.destination(&reply);
         }
+        false
+    }
+
+    /// The table of pending responses, if `subject` has its prefix.
+    fn responses_on(&self, subject: &[u8]) -> Option<&Arc<Responses>> {
+        self.responses.get().filter(|responses| subject.starts_with(&responses.prefix))
     }
 }
 
@@ -435,5 +451,29 @@ mod tests {
             requestor.prune_all_awaited(b">", deadline);
             assert_eq!(requestor.reply_index.len(), left);
         }
+    }
+
+    /// Each response of a chain took a stack frame, and 50,000 of them aborted the server.
+    #[test]
+    fn interest_is_followed_through_no_more_responses_than_a_delivery() {
+        let account = account();
+        let table = account.responses(1);
+        let (export, now) = (export(ResponseType::Singleton), Instant::now());
+        let expect = |reply: &[u8], random: u64| {
+            let response = Response::new(&account, &account, reply, &export, now);
+            table.expect(response, random).expect("room")
+        };
+        let to = Destination::Responses(table.clone());
+        account.subscribe(&Arc::new(Subscription::new(b"inbox", None, b"1", to))).expect("room");
+
+        let mut reply = b"inbox".to_vec();
+        for hops in 1..=MAX_HOPS + 1 {
+            reply = expect(&reply, hops as u64);
+            assert_eq!(account.has_interest(&reply), hops <= MAX_HOPS, "{hops}");
+        }
+
+        let circle = reply_subject(1, 1_000);
+        assert_eq!(expect(&circle, 1_000), circle);
+        assert!(!account.has_interest(&circle));
     }
 }

@@ -7,7 +7,7 @@
 use super::owned::confine_trace;
 use super::subjects::{ACK_PREFIX, expects_delivery};
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
-use crate::core::account::responses::{Response, reply_subject};
+use crate::core::account::responses::{MAX_HOPS, Response, reply_subject};
 use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
 use crate::core::latency::{MissingReply, Tracked, sampling};
 use crate::core::message_trace::{DESTINATION, DISABLED, Tracer};
@@ -28,10 +28,6 @@ use std::time::Instant;
 const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
 /// The suffix of a fast batch publish's reply subject, which encodes the batch operation.
 const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
-
-/// The longest chain of service imports. Each hop is a nested delivery, so the accounts' imports
-/// must not control the recursion depth.
-const MAX_HOPS: usize = 64;
 
 /// The most account crossings of one message after its first service import. Accounts that each
 /// import a service from two others would otherwise double the work with every layer, on the

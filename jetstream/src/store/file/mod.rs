@@ -397,6 +397,15 @@ impl FileStore {
     /// Loads and indexes a block. Live messages without a valid record are removed and reported as
     /// lost.
     fn load_block(&mut self, position: usize) -> StoreResult<()> {
+        self.load_block_with(position, Self::declare_lost)
+    }
+
+    /// Loads and indexes a block, and passes the live messages without a valid record to `on_loss`.
+    fn load_block_with(
+        &mut self,
+        position: usize,
+        on_loss: fn(&mut Self, usize, block::MissingRecords),
+    ) -> StoreResult<()> {
         let now = self.now;
         let Some(block) = self.blocks.get_mut(position) else {
             return Err(StoreError::NoMessageBlock);
@@ -440,7 +449,7 @@ impl FileStore {
         match damage {
             None => {}
             Some(missing) if missing.sequences.is_empty() => self.plan_mending(index),
-            Some(missing) => self.declare_lost(position, missing),
+            Some(missing) => on_loss(self, position, missing),
         }
         self.cache.shrink(&mut self.blocks, position, now);
         Ok(())
@@ -465,6 +474,13 @@ impl FileStore {
 
     /// Removes messages with damaged records from the totals, and reports them as lost.
     fn declare_lost(&mut self, position: usize, missing: block::MissingRecords) {
+        self.subtract_lost(position, missing);
+        // Which subjects the lost messages had is not known: the totals are counted anew.
+        self.rebuild_subjects();
+    }
+
+    /// Like [`FileStore::declare_lost`], for a caller that counts the subjects itself.
+    fn subtract_lost(&mut self, position: usize, missing: block::MissingRecords) {
         let Some(block) = self.blocks.get_mut(position) else { return };
         let count = missing.sequences.len() as u64;
         let bytes = block.bytes.saturating_sub(missing.live_bytes);
@@ -506,8 +522,6 @@ impl FileStore {
         if let Err(error) = self.retire_summary(position) {
             self.warn(format!("The next start may overlook the damage: {error}"));
         }
-        // Which subjects the lost messages had is not known: the totals are counted anew.
-        self.rebuild_subjects();
     }
 
     /// Counts all subjects anew from the blocks, after messages went whose subjects are unknown.
@@ -545,13 +559,10 @@ impl FileStore {
                 continue;
             }
 
-            // Damage in another block re-enters this function. The nested call then counts
-            // everything, so this one must stop.
+            // A nested count for each damaged block would overflow the stack.
             let messages = self.totals.messages;
-            self.load_block(position)?;
-            if self.totals.messages != messages {
-                return Ok(());
-            }
+            self.load_block_with(position, Self::subtract_lost)?;
+            let is_damaged = self.totals.messages != messages;
             let block = &mut self.blocks[position];
             let index = block.index;
             if let Some(loaded) = &mut block.loaded {
@@ -559,7 +570,7 @@ impl FileStore {
                     add_subject(&mut subjects, subject, messages, index);
                 });
             }
-            if !was_loaded && position + 1 < self.blocks.len() {
+            if !was_loaded && !is_damaged && position + 1 < self.blocks.len() {
                 self.blocks[position].unload();
             }
         }

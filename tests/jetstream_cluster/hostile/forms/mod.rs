@@ -2,6 +2,7 @@
 //! another: two subjects, malformed headers, routing prefixes and internal subjects.
 
 mod mqtt;
+mod replies;
 mod servers;
 mod ways;
 

@@ -668,3 +668,33 @@ fn a_byte_limit_explains_a_missing_block_only_if_no_further_message_fits() {
         assert_eq!(rig.state().lost.is_some(), is_lost, "{max_bytes}");
     }
 }
+
+/// Each missing block began another count of the subjects within the one that had found it.
+#[test]
+fn many_missing_blocks_are_found_without_a_stack_frame_for_each() {
+    const BLOCKS: u64 = 1_000;
+    let mut rig = Rig::small(256, |_| {});
+    for _ in 0..BLOCKS {
+        rig.put("a", "payload");
+        rig.roll();
+    }
+    rig.put("a", "last");
+    rig.store().sync_now().unwrap();
+    rig.unload();
+    for index in 2..=BLOCKS {
+        rig.disk.remove_file(&rig.file(&format!("{index}.blk"))).unwrap();
+    }
+
+    let store = rig.store();
+    std::thread::scope(|scope| {
+        let load = move || (0..store.blocks.len()).for_each(|at| store.load_block(at).unwrap());
+        std::thread::Builder::new().stack_size(256 * 1024).spawn_scoped(scope, load).unwrap();
+    });
+    assert_eq!(rig.shape(), (2, 1, BLOCKS + 1));
+    let mut total = 0;
+    rig.store().subjects.iter_unordered(|_, info| {
+        total += info.total;
+        true
+    });
+    assert_eq!(total, 2);
+}
