@@ -293,6 +293,75 @@ mod delivery {
     }
 }
 
+/// A routed reply subject once took everybody's messages on that subject from their receivers.
+mod routed_replies {
+    use super::*;
+
+    const PREFIX: &str = "_GR_.aaaaaa.bbbbbb.";
+    const CONFIG: &str = r#"
+        cluster { name: C, port: 1 }
+        leafnodes { port: 2 }
+        accounts {
+          A { exports: [{ stream: news }]
+              users: [{ user: a, password: p }
+                      { user: r, password: p, permissions: { publish: { deny: ">" }, allow_responses: true } }] }
+          V { users: [{ user: v, password: p }], imports: [{ stream: { account: A, subject: news } }] }
+        }"#;
+
+    fn leaf(rig: &mut Rig, user: &str) -> Token {
+        let hello =
+            format!("CONNECT {{\"name\":\"{user}\",\"user\":\"{user}\",\"pass\":\"p\"}}\r\n");
+        let leaf = rig.connect(Listener::Leaf, &hello);
+        rig.ask(leaf, "LS+ news\r\n");
+        leaf
+    }
+
+    #[test]
+    fn the_route_of_a_spoke_only_adds_a_destination() {
+        let mut rig = Rig::new("leafnodes { port: 1 }");
+        let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\"}\r\n");
+        let client = rig.client("SUB ok.> 1\r\n");
+        for reply in ["ok.alarm", "inbox"] {
+            rig.ask(leaf, &format!("LMSG ok.x {PREFIX}{reply} 0\r\n\r\n"));
+            assert_eq!(rig.ask(client, ""), format!("MSG ok.x 1 {reply} 0\r\n\r\n"));
+        }
+
+        assert_eq!(rig.ask(client, "PUB ok.alarm 0\r\n\r\n"), "MSG ok.alarm 1 0\r\n\r\n");
+        assert_eq!(rig.ask(leaf, ""), "LMSG ok.alarm 0\r\n\r\n");
+        rig.ask(client, "PUB inbox 0\r\n\r\n");
+        assert_eq!(rig.ask(leaf, ""), format!("LMSG {PREFIX}inbox 0\r\n\r\n"));
+    }
+
+    #[test]
+    fn a_prefix_is_passed_on_neither_from_a_spoke_nor_into_another_account() {
+        let mut rig = Rig::new(CONFIG);
+        let route = rig.route("R", "RS+ A news\r\n");
+        let [own, importer] = ["a", "v"].map(|user| leaf(&mut rig, user));
+
+        rig.ask(route, &format!("RMSG A news {PREFIX}alarm 0\r\n\r\n"));
+        assert!(rig.ask(own, "").contains(&format!("LMSG news {PREFIX}alarm 0\r\n")));
+        assert!(rig.ask(importer, "").contains("LMSG news alarm 0\r\n"));
+
+        rig.ask(own, &format!("LMSG news {PREFIX}alarm 0\r\n\r\n"));
+        for link in [route, importer] {
+            assert!(rig.ask(link, "").contains(" news alarm 0\r\n"));
+        }
+    }
+
+    #[test]
+    fn a_leafnode_may_respond_with_or_without_the_prefix() {
+        let mut rig = Rig::new(CONFIG);
+        let route = rig.route("R", "");
+        let responder = leaf(&mut rig, "r");
+        for (prefix, inbox) in [(PREFIX, "one"), ("", "two")] {
+            rig.ask(route, &format!("RMSG A news {PREFIX}{inbox} 0\r\n\r\n"));
+            let output = rig.ask(responder, &format!("LMSG {prefix}{inbox} 0\r\n\r\n"));
+            assert!(!output.contains("-ERR"), "{output}");
+        }
+        assert!(rig.ask(responder, "LMSG three 0\r\n\r\n").contains("-ERR"));
+    }
+}
+
 /// What a tenant can put into the trie and the match caches.
 mod matching {
     use super::*;

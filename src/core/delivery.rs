@@ -17,6 +17,7 @@ mod overflow;
 mod owned;
 mod queues;
 mod replies;
+mod routed_replies;
 mod subjects;
 
 pub use owned::OwnedMessage;
@@ -36,7 +37,7 @@ use cluster::links::forwarding::{Served, Side, Source, serve_group, takes};
 use conversions::Conversions;
 use encoding::stage_message;
 use eventloop::Stager;
-use links::{ForwardedTraffic, LinkTargets, add_link, target};
+use links::{ForwardedTraffic, LinkTargets, add_expected_link, add_link, target};
 use parser::encode::decimal;
 use queues::QueueLookups;
 use std::sync::Arc;
@@ -166,7 +167,8 @@ pub struct Message<'a> {
     pub shown: Option<ShownSubject<'a>>,
     /// Reply subject, or empty.
     pub reply: &'a [u8],
-    /// The reply subject to send to other servers of the cluster, if it differs.
+    /// The reply subject to send to other servers of the cluster, if it differs. They remember
+    /// its route, so it must not follow the message into another account.
     pub far_reply: Option<&'a [u8]>,
     /// Bytes of headers at the start of the payload.
     pub header_len: usize,
@@ -571,9 +573,10 @@ impl Fanout {
             self.conversions.reset();
         }
 
-        if account.gateway_replies.any()
-            && !matches!(origin.kind, Kind::Router | Kind::Gateway)
-            && self.send_back(stager, account, origin, message, &mut *share)
+        let way_back = routed_replies::way_back(account, origin, message);
+        if let Some(way) = &way_back
+            && self.takes_only_route(account, way, matched, origin)
+            && self.send_back(stager, account, way, origin, message, &mut *share)
         {
             return Delivered { any: true };
         }
@@ -654,6 +657,9 @@ impl Fanout {
             }
         }
 
+        if let Some(way) = way_back.as_ref().filter(|_| !matched.is_empty()) {
+            add_expected_link(&mut links, &way.link, origin);
+        }
         // Links come last, so that each gets one copy with all the queue groups chosen for it.
         if !links.is_empty() {
             any |= self.forward(stager, account, origin, message, &mut links, &mut *share);

@@ -3,7 +3,8 @@
 //! A request that arrives through a gateway may have a routed reply subject, whose prefix names the
 //! requesting server. The responder sees only the plain reply subject; the account remembers the
 //! routed one briefly. Conversely, outgoing requests get the prefix while the other cluster may not
-//! yet know the subscription for the reply.
+//! yet know the subscription for the reply. `delivery::routed_replies` decides which messages take
+//! a remembered route.
 
 use super::Account;
 use crate::core::delivery::Kind;
@@ -22,7 +23,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const CROSSES_WITHIN: Duration = Duration::from_secs(2);
 /// The most routed replies remembered per account; further replies depend on interest alone.
 const MAX_REPLIES: usize = 1 << 16;
-/// The length of the longest routed reply subject that is remembered.
+/// The length of the longest routed reply subject, and request subject, that is remembered.
 const MAX_REPLY_BYTES: usize = 512;
 /// The largest table that is searched for the replies of a wildcard inbox that has ended.
 const MAX_SEARCHED: usize = 1024;
@@ -34,6 +35,9 @@ pub struct GatewayReply {
     pub subject: Arc<[u8]>,
     /// The connection to the cluster.
     pub link: Arc<Link>,
+    /// The subject of the request, whose subscribers are the responders. `None` if nobody's
+    /// messages may be left to the other side.
+    pub request: Option<Arc<[u8]>>,
     until: Instant,
     /// The requester has unsubscribed. The route stays, because that news may be older than the
     /// request, which comes on another connection.
@@ -120,7 +124,20 @@ impl GatewayReplyMap {
         }
     }
 
-    fn remember(&self, subject: &[u8], reply: GatewayReply) {
+    /// Remembers that the routed reply subject `routed` leads over `link`. For `request`, see
+    /// [`GatewayReply::request`].
+    pub fn remember(&self, routed: &[u8], link: Arc<Link>, request: Option<&[u8]>) {
+        let Some(way) = routed_reply(routed).filter(|_| routed.len() <= MAX_REPLY_BYTES) else {
+            return;
+        };
+        // A delivery is a request too, and may itself be the routed reply to a pull request.
+        let request = request
+            .map(|subject| routed_reply(subject).map_or(subject, |way| way.subject))
+            .filter(|subject| subject.len() <= MAX_REPLY_BYTES)
+            .map(Arc::<[u8]>::from);
+        let until = Instant::now() + CROSSES_WITHIN;
+        let reply = GatewayReply { subject: routed.into(), link, request, until, has_left: false };
+
         let mut table = self.table.lock();
         table.until = table.until.max(Some(reply.until));
         let replies = &mut table.replies;
@@ -133,7 +150,7 @@ impl GatewayReplyMap {
             }
         }
         expire_before_growth(replies, |reply| reply.until);
-        replies.insert(subject.into(), reply);
+        replies.insert(way.subject.into(), reply);
         self.any.store(true, Ordering::Relaxed);
     }
 }
@@ -141,22 +158,17 @@ impl GatewayReplyMap {
 impl Account {
     /// Strips the routing prefix from a reply subject, if it has one, and remembers the route.
     /// Returns the subject that applications see, and the full one for other servers of this
-    /// cluster. `from` is the leafnode connection that the request arrived on, whose hub knows the
-    /// rest of the route. `to_cluster` finds a gateway by cluster hash.
+    /// cluster. `request` is the subject of the message, which a route or gateway has brought.
+    /// `to_cluster` finds a gateway by cluster hash.
     pub fn take_gateway_reply<'a>(
         &self,
         to_cluster: impl FnOnce(&[u8]) -> Option<Arc<Link>>,
         reply: &'a [u8],
-        from: Option<&Arc<Link>>,
+        request: &[u8],
     ) -> (&'a [u8], Option<&'a [u8]>) {
         let Some(way) = routed_reply(reply) else { return (reply, None) };
-        let link = to_cluster(way.cluster).or_else(|| from.cloned());
-        if let Some(link) = link.filter(|_| reply.len() <= MAX_REPLY_BYTES) {
-            let until = Instant::now() + CROSSES_WITHIN;
-            self.gateway_replies.remember(
-                way.subject,
-                GatewayReply { subject: reply.into(), link, until, has_left: false },
-            );
+        if let Some(link) = to_cluster(way.cluster) {
+            self.gateway_replies.remember(reply, link, Some(request));
         }
         (way.subject, Some(reply))
     }

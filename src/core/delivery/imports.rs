@@ -262,8 +262,7 @@ impl Fanout {
                 self.cross(stager, exporter, hop, origin, &message, &mut || owned.payload())
             }
             None => {
-                let far_reply = message.far_reply.filter(|_| expected.is_none());
-                let message = Message { reply, far_reply, tail: None, ..*message };
+                let message = Message { reply, tail: None, ..*message };
                 let message = message.routed_to(&subject);
                 self.cross(stager, exporter, hop, origin, &message, share)
             }
@@ -417,7 +416,6 @@ impl Fanout {
 
         let crossing = Message {
             reply: expected.as_deref().unwrap_or(if keeps_reply { message.reply } else { b"" }),
-            far_reply: message.far_reply.filter(|_| keeps_reply),
             tail: message.tail.filter(|_| keeps_reply),
             ..*message
         };
@@ -475,6 +473,7 @@ impl Fanout {
         }
 
         let here = std::mem::take(&mut self.traffic);
+        let message = &Message { far_reply: None, ..*message };
         self.hops.push(hop);
         let delivered = self.deliver(stager, account, origin, message, share);
         self.hops.pop();

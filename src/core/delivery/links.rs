@@ -4,13 +4,12 @@
 use super::owned::confine_trace;
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::account::{Account, LinkTraffic, TrafficBatch};
-use crate::core::latency::Requests;
 use crate::core::message_trace::HOP;
 use crate::core::peers::Link;
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use ::sublist::subject::{match_literal, subject_has_wildcard};
-use cluster::links::forwarding::{Side, Target};
+use cluster::links::forwarding::{Side, Target, takes};
 use eventloop::Stager;
 use parser::headers;
 use smallvec::SmallVec;
@@ -94,6 +93,18 @@ pub(super) fn add_link<'m>(
             }
         }
         None => targets.push(LinkTarget { link, shadow, queues: queue.into_iter().collect() }),
+    }
+}
+
+/// Adds a connection whose interest may still be on its way, unless it gets the message already.
+pub(super) fn add_expected_link<'m>(
+    targets: &mut LinkTargets<'m>,
+    link: &'m Arc<Link>,
+    origin: &Origin<'_>,
+) {
+    let to = Target { side: link.side(), cluster: &link.cluster, distance: 0, denied: false };
+    if takes(&origin.source(), &to, false) && targets.iter().all(|it| it.link.id != link.id) {
+        targets.push(LinkTarget { link, shadow: None, queues: SmallVec::new() });
     }
 }
 
@@ -255,29 +266,6 @@ impl Fanout {
             self.tracer = hidden;
         }
         sent
-    }
-
-    /// If the message is a reply to a request from another cluster, sends it back over the link
-    /// that the request came on.
-    #[cold]
-    pub(super) fn send_back(
-        &mut self,
-        stager: &mut Stager,
-        account: &Account,
-        origin: &Origin<'_>,
-        message: &Message<'_>,
-        share: Share<'_>,
-    ) -> bool {
-        let far = account.gateway_replies.get(message.routed_by());
-        // Do not send a reply back over the link that it arrived on.
-        let Some(far) = far.filter(|far| far.link.id != origin.id) else { return false };
-        if let Some(client) = origin.client
-            && Requests::is_measured(message.routed_by())
-        {
-            account.results().responses(account, message.routed_by(), client);
-        }
-        let message = message.routed_to(&far.subject);
-        self.forward_to(stager, account, origin, &message, (&far.link, &[]), share)
     }
 
     /// Sends a traced message to another server, with its hop number in a header.

@@ -66,7 +66,7 @@ impl<'a> Message<'a> {
     /// The message as the subscriber of a stream import gets it, if at all. `subject` is its routed
     /// subject in the importing account.
     pub(super) fn imported(&self, shadow: &Shadow, subject: &'a [u8]) -> Option<Message<'a>> {
-        let message = self.routed_to(subject);
+        let message = Message { far_reply: None, ..self.routed_to(subject) };
         let is_client = matches!(shadow.parent.to, Destination::Client(_) | Destination::Mqtt(_));
         if !is_client && !Sender::OnBehalf.may_publish(subject) {
             return None;

@@ -290,8 +290,7 @@ impl Link {
         if let Some(responses) = &self.responses
             && !message.reply.is_empty()
         {
-            let reply = message.far_reply.filter(|_| self.hub).unwrap_or(message.reply);
-            responses.lock().delivered(reply, Instant::now());
+            responses.lock().delivered(message.reply, Instant::now());
         }
 
         let with_headers = message.header_len > 0 && self.headers;

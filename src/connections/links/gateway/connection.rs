@@ -566,7 +566,7 @@ impl LinkInput for Gateway {
         let mut origin = Origin::link(Kind::Gateway, state.id, &queues);
         let mut message =
             input::for_delivery(input.bytes(), message, !queues.is_empty(), |reply| {
-                account.take_gateway_reply(|hash| server.gateway_to(hash), reply, None)
+                account.take_gateway_reply(|hash| server.gateway_to(hash), reply, message.subject)
             });
         let share = &mut || input.slice(start, len);
 

@@ -445,7 +445,7 @@ impl LinkInput for Route {
         let (start, len) = (message.payload_start, message.payload_crlf.len());
         let mut message =
             input::for_delivery(input.bytes(), message, !queues.is_empty(), |reply| {
-                account.take_gateway_reply(|hash| server.gateway_to(hash), reply, None)
+                account.take_gateway_reply(|hash| server.gateway_to(hash), reply, message.subject)
             });
         let share = &mut || input.slice(start, len);
 

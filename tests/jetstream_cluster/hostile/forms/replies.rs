@@ -1,6 +1,8 @@
 //! A tenant chooses reply subjects that a server remembers.
 
-use super::servers::{Servers, on_server};
+use super::servers::{ENTRIES, Servers, on_server, received};
+use crate::harness::eventually;
+use nats_server::base::identity::name_hash;
 use serde_json::json;
 
 #[test]
@@ -27,4 +29,53 @@ fn a_chain_of_pending_responses_overflows_no_stack() {
     // The consumer looks for interest in its deliver subject.
     tenant.create_consumer("S", json!({ "durable_name": "c", "deliver_subject": reply }));
     assert_eq!(tenant.publish("S", "alive"), 1);
+}
+
+#[test]
+fn a_subject_that_a_tenant_names_as_its_reply_keeps_its_receivers() {
+    let mut servers = Servers::start();
+    let mut responder = servers.watch("A", &["ok.x"]);
+    let mut bystander = servers.cluster.client(0);
+    let forged = format!("_GR_.{}.bbbbbb.", name_hash(&servers.cluster.nodes[2].cluster, 6));
+
+    for (account, subject) in [("A", "alarm"), ("V", "shared.A"), ("V", "in.A")] {
+        let mut receiver = servers.watch(account, &[subject]);
+        // The reply to a true prefix comes back by the interest that server 2 knows.
+        let mut far = servers.cluster.client(2);
+        eventually("interest behind the gateway", || {
+            far.send(subject, "", &[], b"probe");
+            received(&mut receiver).pop().ok_or(String::new())
+        });
+        far.send(subject, "", &[], b"last");
+        while receiver.next_message().text() != "last" {}
+
+        // Server 2 is behind the gateway, and adds a true prefix after a new subscription.
+        for entry in 0..3 {
+            let is_leaf = ENTRIES.contains(&entry);
+            let attempt = format!("{subject}-via-{entry}");
+            let (mut tenant, reply) = if is_leaf {
+                (servers.leaf(entry, "a", &attempt), format!("{forged}{subject}"))
+            } else {
+                let mut client = servers.login(entry, "a");
+                client.send_line(&format!("SUB {subject} 1"));
+                (client, subject.to_owned())
+            };
+            eventually("the request", || {
+                tenant.publish("ok.x", &reply, "", attempt.as_bytes());
+                tenant.flush();
+                let has_come = received(&mut responder).iter().any(|it| it.text() == attempt);
+                has_come.then_some(()).ok_or(String::new())
+            });
+
+            for (name, publisher) in [("bystander", &mut bystander), ("responder", &mut responder)]
+            {
+                let body = format!("{name} on {attempt}");
+                publisher.send(subject, "", &[], body.as_bytes());
+                // A duplicate of an earlier message would show here too.
+                let got = receiver.next_message().text();
+                servers.expect(got == body, format!("{got} instead of {body}"));
+            }
+        }
+    }
+    servers.assert_no_findings();
 }

@@ -137,7 +137,9 @@ impl LinkInput for Leaf {
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         if !is_routed_reply && !established.rules.taken.allow_for_any(message.subject, &queues) {
             let responses = established.link.responses.as_ref();
-            if !responses.is_some_and(|a| a.lock().takes_reply(message.subject, Instant::now())) {
+            // A response may come with or without the routing prefix of its request.
+            let plain = routed_reply(message.subject).map_or(message.subject, |way| way.subject);
+            if !responses.is_some_and(|a| a.lock().takes_reply(plain, Instant::now())) {
                 return self.violation(io, "Publish", message.subject);
             }
         }
@@ -145,20 +147,22 @@ impl LinkInput for Leaf {
         let state = &self.link_state;
         let server = &state.server;
         let account = &established.account;
-        let from = Some(&established.link);
         let (start, len) = (message.payload_start, message.payload_crlf.len());
-        // A remembered route diverts whatever is published on the reply subject, so a spoke needs
+        // A remembered route draws whatever is published on the reply subject, so a spoke needs
         // all rights to it.
         let is_foreign = |subject: &[u8]| {
             !Sender::Leafnode.may_use_reply(subject)
                 || !established.rules.taken.allow_message(subject)
                 || !established.rules.out.allow_message(subject)
         };
+        let mut way_back = None;
         let received = input::for_delivery(input.bytes(), message, !queues.is_empty(), |reply| {
-            match routed_reply(reply) {
-                Some(way) if !is_trusted && is_foreign(way.subject) => (way.subject, None),
-                _ => account.take_gateway_reply(|hash| server.gateway_to(hash), reply, from),
+            let Some(way) = routed_reply(reply) else { return (reply, None) };
+            if is_trusted || !is_foreign(way.subject) {
+                way_back = Some((reply, way.cluster));
             }
+            // Other servers would trust a prefix that a spoke has made up.
+            (way.subject, is_trusted.then_some(reply))
         });
         let Message { shown, reply, far_reply, .. } = received;
         let subject = received.shown_as();
@@ -202,7 +206,7 @@ impl LinkInput for Leaf {
                 self.shared.error_about(subject, line);
                 let (header, body) = refusal.reply(established.link.headers);
                 let owned = OwnedMessage::new(header.as_bytes(), body.as_bytes());
-                let error = owned.message(far_reply.unwrap_or(reply), b"");
+                let error = owned.message(way_back.map_or(reply, |(routed, _)| routed), b"");
                 let mut share = || owned.payload();
                 established.link.send(io.stager, account, &origin, &error, &[], &mut share);
                 return;
@@ -215,11 +219,24 @@ impl LinkInput for Leaf {
             confined.as_ref().map_or_else(|| input.slice(start, len), OwnedMessage::payload)
         };
 
+        if let Some((routed, cluster)) = way_back {
+            // Without a gateway to that cluster, the peer knows the rest of the route.
+            let gateway = server.gateway_to(cluster).filter(|_| is_trusted);
+            let link = gateway.unwrap_or_else(|| established.link.clone());
+            let request = is_trusted.then_some(message.routed_by());
+            account.gateway_replies.remember(routed, link, request);
+        }
+
         if let Some(gateways) = server.gateways()
             && let Some(way) = routed_reply(message.routed_by())
         {
             // A reply to a request from another cluster, or from another server of this one.
-            match gateways.route_reply(server.core(), message.routed_by()) {
+            let route = if fanout.needs_local_delivery(account, way.subject) {
+                ReplyRoute::Here(way.subject)
+            } else {
+                gateways.route_reply(server.core(), message.routed_by())
+            };
+            match route {
                 ReplyRoute::Here(subject) => {
                     message = message.routed_to(subject);
                     origin.redirected = true;

@@ -1,0 +1,121 @@
+//! Messages on the reply subject of a recent request from another cluster.
+//!
+//! The requester's server passes a message with a routing prefix on to all clusters, this one
+//! included. So a message either takes that route alone, or is delivered as usual: both would
+//! duplicate it.
+//!
+//! Invariant: a requester may name any subject, so the route takes nothing from other publishers'
+//! receivers. For their messages, its link is only one more destination.
+
+use super::{Fanout, Kind, Message, Origin, Share};
+use crate::core::account::Account;
+use crate::core::account::gateway_replies::GatewayReply;
+use crate::core::latency::Requests;
+use crate::core::subscription::{Destination, Subscription};
+use ::sublist::{Matches, steps};
+use eventloop::Stager;
+use std::sync::Arc;
+
+/// The route that the account remembers for the subject of a message.
+#[inline]
+pub(super) fn way_back(
+    account: &Account,
+    origin: &Origin<'_>,
+    message: &Message<'_>,
+) -> Option<GatewayReply> {
+    if !account.gateway_replies.any() || matches!(origin.kind, Kind::Router | Kind::Gateway) {
+        return None;
+    }
+    // Do not send a reply back over the link that it arrived on.
+    account.gateway_replies.get(message.routed_by()).filter(|way| way.link.id != origin.id)
+}
+
+impl Fanout {
+    /// Whether a message takes the route instead of going to `matched`.
+    #[cold]
+    pub(super) fn takes_only_route(
+        &mut self,
+        account: &Account,
+        way: &GatewayReply,
+        matched: &Matches<Arc<Subscription>>,
+        origin: &Origin<'_>,
+    ) -> bool {
+        if matched.is_empty() {
+            return true;
+        }
+        let Some(request) = &way.request else { return false };
+        let has_crossed = !self.hops.is_empty();
+        !any_of(matched, is_part_of_server)
+            && self.any_match(account, request, |sub| is_of_publisher(sub, origin, has_crossed))
+    }
+
+    /// Whether a receiver of `subject` could miss a message that another cluster passes back.
+    pub fn needs_local_delivery(&mut self, account: &Account, subject: &[u8]) -> bool {
+        self.any_match(account, subject, is_part_of_server)
+    }
+
+    /// Sends a reply with its routing prefix. Returns whether the link took it.
+    #[cold]
+    pub(super) fn send_back(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        way: &GatewayReply,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        if let Some(client) = origin.client
+            && Requests::is_measured(message.routed_by())
+        {
+            account.results().responses(account, message.routed_by(), client);
+        }
+        let message = message.routed_to(&way.subject);
+        self.forward_to(stager, account, origin, &message, (&way.link, &[]), share)
+    }
+
+    /// Whether a subscription that matches `subject` passes `test`.
+    fn any_match(
+        &mut self,
+        account: &Account,
+        subject: &[u8],
+        test: impl Fn(&Subscription) -> bool,
+    ) -> bool {
+        match self.matches(account, subject) {
+            Ok(cached) => any_of(cached.matches(), test),
+            Err(hash) => {
+                let mut matches = Matches::new();
+                account.sublist().match_hashed_into(hash, subject, &mut matches);
+                any_of(&matches, test)
+            }
+        }
+    }
+}
+
+fn any_of(matches: &Matches<Arc<Subscription>>, test: impl Fn(&Subscription) -> bool) -> bool {
+    let members = matches.queues().iter().flat_map(|group| group.members());
+    matches.plain().iter().chain(members).any(|sub: &Arc<Subscription>| {
+        steps::add(1);
+        test(sub)
+    })
+}
+
+/// Service imports take nothing from a gateway, responses are not passed back, and streams need
+/// their messages in order.
+fn is_part_of_server(sub: &Subscription) -> bool {
+    matches!(sub.to, Destination::Internal(_) | Destination::Service(_) | Destination::Responses(_))
+}
+
+/// Whether the subscription leads to the publisher. `has_crossed` says that the publisher is in
+/// another account.
+fn is_of_publisher(sub: &Subscription, origin: &Origin<'_>, has_crossed: bool) -> bool {
+    match &sub.to {
+        Destination::Client(client) => client.cid == origin.id,
+        Destination::Mqtt(receiver) => receiver.client().is_some_and(|it| it.cid == origin.id),
+        // One internal client may answer what another has received.
+        Destination::Internal(_) => !origin.kind.is_connection(),
+        Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => has_crossed,
+        // The responder's own server adds the prefix.
+        Destination::Link(_) => false,
+    }
+}
