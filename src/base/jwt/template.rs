@@ -3,9 +3,14 @@
 use super::user::{SubjectLists, UserClaims, UserPermissions};
 use ::sublist::subject::is_valid_subject;
 use parser::compat::quote::quote;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 /// The maximum number of subjects that one list may become.
 const MAX_SUBJECTS: usize = 4096;
+/// The bytes of templates and values that one list may be made of. The account writes both.
+const MAX_BYTES: usize = 4 * 1024 * 1024;
+/// Stands for a value that is missing or unfit. No subject has a blank, so the result is invalid.
+const UNFIT: &str = " ";
 
 /// What the placeholders of a template are filled with, besides the user's own claims.
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +25,7 @@ pub(crate) struct AccountSpec<'a> {
 ///
 /// # Errors
 /// The text for the log: an operation is unknown, a denial would deny nothing, or there would be
-/// too many subjects.
+/// too many subjects or bytes.
 pub(crate) fn expand(
     template: &UserPermissions,
     user: &UserClaims,
@@ -57,22 +62,29 @@ fn expand_lists(
     Ok(())
 }
 
-/// The placeholders in a subject: `{{`, at least one character that is no `}`, `}}`.
-fn placeholders(subject: &str) -> Vec<&str> {
-    let mut found = Vec::new();
-    let mut at = 0;
-    while let Some(start) = subject.get(at..).and_then(|rest| rest.find("{{")).map(|n| at + n) {
-        let inner = subject.get(start + 2..).unwrap_or_default();
-        match inner.find('}') {
-            Some(len) if len > 0 && inner.get(len..).is_some_and(|r| r.starts_with("}}")) => {
-                let end = start + 2 + len + 2;
-                found.push(subject.get(start..end).unwrap_or_default());
-                at = end;
-            }
-            _ => at = start + 1,
+/// Splits a text around its first placeholder: `{{`, at least one character that is no `}`, `}}`.
+/// Returns what is before, within and after the braces.
+fn split_placeholder(text: &str) -> Option<(&str, &str, &str)> {
+    let mut rest = text;
+    loop {
+        let (_, opened) = rest.split_once("{{")?;
+        let (inner, closed) = opened.split_once('}')?;
+        if let Some(after) = closed.strip_prefix('}').filter(|_| !inner.is_empty()) {
+            return Some((text.get(..text.len() - opened.len() - 2)?, inner, after));
         }
+        rest = closed;
     }
-    found
+}
+
+/// What is left of [`MAX_BYTES`].
+struct Budget(usize);
+
+impl Budget {
+    fn spend(&mut self, bytes: usize) -> Result<(), String> {
+        let too_large = || format!("template expansion exceeds limit: {MAX_BYTES} bytes");
+        self.0 = self.0.checked_sub(bytes).ok_or_else(too_large)?;
+        Ok(())
+    }
 }
 
 /// What an operation stands for.
@@ -87,10 +99,9 @@ fn values(
     placeholder: &str,
     user: &UserClaims,
     account: AccountSpec<'_>,
+    budget: &mut Budget,
 ) -> Result<Values, String> {
-    let inner =
-        placeholder.strip_prefix("{{").and_then(|p| p.strip_suffix("}}")).unwrap_or_default();
-    let operation = inner.trim();
+    let operation = placeholder.trim();
 
     for (name, value) in [
         ("name()", user.base.name.as_str()),
@@ -113,6 +124,7 @@ fn values(
         let name = operation.strip_prefix(prefix).unwrap_or(operation);
         let name = name.strip_suffix(')').unwrap_or(name);
         let key = format!("{}:", name.to_lowercase());
+        budget.spend(tags.len())?;
         let found = tags.iter().filter_map(|tag| tag.strip_prefix(&key).map(str::to_owned));
         return Ok(Values::Tag(name.to_owned(), found.collect()));
     }
@@ -127,42 +139,14 @@ fn expand_list(
     user: &UserClaims,
     account: AccountSpec<'_>,
 ) -> Result<Vec<String>, String> {
-    if list.iter().all(|subject| placeholders(subject).is_empty()) {
+    if list.iter().all(|subject| split_placeholder(subject).is_none()) {
         return Ok(list.to_vec());
     }
 
+    let mut budget = Budget(MAX_BYTES);
     let mut expanded = Vec::new();
     for subject in list {
-        let mut variants = vec![subject.clone()];
-        for placeholder in placeholders(subject) {
-            let fillings = match values(subject, placeholder, user, account)? {
-                Values::One(value) => vec![value],
-                Values::Tag(_, found) if !found.is_empty() => found,
-                Values::Tag(name, _) if denies => {
-                    let (subject, name) = (quote(subject), quote(&name));
-                    return Err(format!(
-                        "generated invalid subject {subject}: {name} is not defined"
-                    ));
-                }
-                // No subject has a blank, so this one is left out.
-                Values::Tag(..) => vec![" ".to_owned()],
-            };
-            if variants.len().saturating_mul(fillings.len()) > MAX_SUBJECTS {
-                return Err(too_many());
-            }
-
-            // A user called `*` must not get what belongs to all others.
-            let is_wide = |value: &str| value.split('.').any(|token| matches!(token, "*" | ">"));
-            let fillings: Vec<String> = fillings
-                .into_iter()
-                .map(|value| if is_wide(&value) { " ".to_owned() } else { value })
-                .collect();
-            let fill = |variant: &String| -> Vec<String> {
-                fillings.iter().map(|value| variant.replace(placeholder, value)).collect()
-            };
-            variants = variants.iter().flat_map(fill).collect();
-        }
-
+        let variants = expand_subject(subject, denies, user, account, &mut budget)?;
         if expanded.len() + variants.len() > MAX_SUBJECTS {
             return Err(too_many());
         }
@@ -175,6 +159,63 @@ fn expand_list(
         }
     }
     Ok(expanded)
+}
+
+/// Returns a text for each combination of values. A placeholder that is repeated has the same value
+/// each time, and a value is never searched for placeholders.
+fn expand_subject(
+    subject: &str,
+    denies: bool,
+    user: &UserClaims,
+    account: AccountSpec<'_>,
+    budget: &mut Budget,
+) -> Result<Vec<String>, String> {
+    // For each placeholder: its values, and the combinations of them with all earlier ones.
+    let mut known: BTreeMap<&str, (Vec<String>, usize)> = BTreeMap::new();
+    let mut parts = Vec::new();
+    let mut count = 1_usize;
+    let mut rest = subject;
+    while let Some((before, placeholder, after)) = split_placeholder(rest) {
+        parts.push((before, placeholder));
+        rest = after;
+        let Entry::Vacant(entry) = known.entry(placeholder) else { continue };
+
+        let mut fillings = match values(subject, placeholder, user, account, budget)? {
+            Values::One(value) => vec![value],
+            Values::Tag(_, found) if !found.is_empty() => found,
+            Values::Tag(name, _) if denies => {
+                let (subject, name) = (quote(subject), quote(&name));
+                return Err(format!("generated invalid subject {subject}: {name} is not defined"));
+            }
+            Values::Tag(..) => vec![UNFIT.to_owned()],
+        };
+        count = count.saturating_mul(fillings.len());
+        if count > MAX_SUBJECTS {
+            return Err(too_many());
+        }
+        for value in &mut fillings {
+            budget.spend(value.len())?;
+            // A user called `*` must not get what belongs to all others.
+            if value.split('.').any(|token| matches!(token, "*" | ">")) {
+                UNFIT.clone_into(value);
+            }
+        }
+        entry.insert((fillings, count));
+    }
+
+    budget.spend(subject.len().saturating_mul(count))?;
+    let mut variants = vec![String::new(); count];
+    for (before, placeholder) in parts {
+        let Some((fillings, combinations)) = known.get(placeholder) else { continue };
+        for (run, value) in variants.chunks_mut(count / combinations).zip(fillings.iter().cycle()) {
+            for variant in run {
+                budget.spend(value.len())?;
+                variant.push_str(before);
+                variant.push_str(value);
+            }
+        }
+    }
+    Ok(variants.into_iter().map(|variant| variant + rest).collect())
 }
 
 fn too_many() -> String {

@@ -8,6 +8,8 @@ use crate::base::config::options::auth::{Permissions, SubjectPermission};
 
 /// The maximum number of subjects that one list may become.
 const MAX_SUBJECTS: usize = 1024;
+/// The most bytes that one text may become.
+const MAX_BYTES: usize = 1024 * 1024;
 
 /// A text with its placeholders filled in.
 pub struct Expansion {
@@ -29,7 +31,7 @@ pub fn is_well_formed(text: &str) -> bool {
 /// Fills in the placeholders of a text.
 ///
 /// # Errors
-/// There would be too many results.
+/// There would be too many results, or too many bytes.
 pub fn expand(template: &str, claims: &Claims) -> Result<Expansion, String> {
     let mut expansion = Expansion { texts: vec![String::new()], is_complete: true };
     let mut rest = template;
@@ -43,6 +45,11 @@ pub fn expand(template: &str, claims: &Claims) -> Result<Expansion, String> {
         expansion.is_complete &= count > 0 && values.len() == count;
         if expansion.texts.len().saturating_mul(values.len()) > MAX_SUBJECTS {
             return Err(too_many());
+        }
+        let starts: usize = expansion.texts.iter().map(|text| text.len() + before.len()).sum();
+        let ends: usize = values.iter().map(String::len).sum();
+        if starts * values.len() + ends * expansion.texts.len() > MAX_BYTES {
+            return Err(format!("its claims make more than {MAX_BYTES} bytes of subjects"));
         }
         let filled = expansion
             .texts

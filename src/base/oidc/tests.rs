@@ -126,6 +126,9 @@ fn claims_fill_in_single_tokens_and_never_widen_a_permission() {
         assert_eq!(template::expand(template, &claims).expect("few").texts, expected);
     }
     assert!(template::expand("{{many}}.{{many}}", &claims).is_err());
+    let long = "{{trick}}".repeat(4_000);
+    assert!(template::expand(&long, &claims).is_ok());
+    assert!(template::expand(&(long + "{{many}}"), &claims).is_err());
     let subscribe = |allow: &str, deny: &str| {
         let lists = SubjectPermission { allow: Some(vec![allow.into()]), deny: vec![deny.into()] };
         let template = Permissions { subscribe: Some(lists), ..Permissions::default() };

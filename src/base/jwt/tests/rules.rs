@@ -120,6 +120,45 @@ fn tags_that_multiply_beyond_a_bound_are_refused() {
     assert_eq!(error, "template expansion exceeds limit: 4096");
 }
 
+/// The subjects that one entry allows a user of that name, who has two values of the tag `t`.
+fn allowed_for(name: &str, entry: &str) -> Result<Vec<String>, String> {
+    let mut user = UserClaims::new("UKEY");
+    user.base.name = name.to_owned();
+    user.tags = vec!["t:a".to_owned(), "t:b".to_owned()];
+    let permissions = Permissions { publish: lists(&[entry], &[]), ..Permissions::default() };
+    let template = UserPermissions { permissions, ..UserPermissions::default() };
+    let filled = template::expand(&template, &user, AccountSpec { name: "", tags: &[] })?;
+    Ok(filled.permissions.publish.allow.unwrap_or_default())
+}
+
+/// A name that consisted of placeholders grew with each one that the template had.
+#[test]
+fn a_template_is_filled_in_one_pass() {
+    for (name, entry, expected) in [
+        ("x{{name()}}", "{{name()}}.{{name()}}", "x{{name()}}.x{{name()}}"),
+        ("{{subject()}}", "{{name()}}.{{subject()}}", "{{subject()}}.UKEY"),
+        ("n", "{{tag(t)}}.{{name()}}.{{tag(t)}}", "a.n.a b.n.b"),
+        ("n", "{{tag(t)}}.{{ tag(t) }}.z", "a.a.z a.b.z b.a.z b.b.z"),
+        ("n", "{{}}.{{x}.{{name()}}.{{", "{{}}.{{x}.n.{{"),
+    ] {
+        assert_eq!(allowed_for(name, entry).unwrap().join(" "), expected, "{entry}");
+    }
+}
+
+#[test]
+fn a_filled_template_is_bounded_by_its_bytes() {
+    let long = "x".repeat(4_000);
+    let doublings: String =
+        (0..12).map(|blanks| ["{{tag(t)", " ".repeat(blanks).as_str(), "}}"].concat()).collect();
+    assert_eq!(allowed_for(&long, &doublings).unwrap().len(), 4_096);
+    for entry in
+        ["{{name()}}".repeat(2_000), doublings.clone() + "{{name()}}", doublings + long.as_str()]
+    {
+        let error = allowed_for(&long, &entry).unwrap_err();
+        assert_eq!(error, "template expansion exceeds limit: 4194304 bytes");
+    }
+}
+
 fn time_range((start, end): &(&str, &str)) -> TimeRange {
     TimeRange { start: (*start).to_owned(), end: (*end).to_owned() }
 }
