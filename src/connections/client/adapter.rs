@@ -6,6 +6,7 @@ use crate::base::closed::ClosedState;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::auth::ConnectOptions;
 use crate::core::auth::login::LoginTrigger;
+use crate::core::auth::read_permissions::Published;
 use crate::core::delivery::Fanout;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
@@ -81,9 +82,17 @@ impl Client {
         }
     }
 
+    /// Whether the client's user may publish a message: its subject, reply subject and content.
+    #[inline]
+    pub(crate) fn may_send(&mut self, message: Published<'_>) -> bool {
+        self.may_publish(message.subject)
+            && !self.is_reserved_reply(message.reply)
+            && self.check_request(message).is_ok()
+    }
+
     /// Whether the client's user may publish to `subject`. Logs a violation if not.
     #[inline]
-    pub(crate) fn may_publish(&mut self, subject: &[u8]) -> bool {
+    fn may_publish(&mut self, subject: &[u8]) -> bool {
         let allowed = !self.is_reserved_subject(subject)
             && match &mut self.permissions {
                 Some(check) => check.allows(&self.shared, subject),

@@ -430,10 +430,7 @@ impl Connection {
         let subject = &self.target.subject;
         let header = message.get(..header_len).unwrap_or_default();
         let checked = read_permissions::Published { subject, reply, header, body: payload };
-        if !self.client.may_publish(subject)
-            || self.client.is_reserved_reply(reply)
-            || self.client.check_request(checked).is_err()
-        {
+        if !self.client.may_send(checked) {
             return false;
         }
 
@@ -657,6 +654,18 @@ impl Connection {
         let max = self.client.max_payload();
         if max >= 0 && size as i64 > max {
             return self.too_large(io, size);
+        }
+
+        // Whoever has the session by then releases the message, so its author is checked here.
+        let response = message::response_topic(&header);
+        let response = response.as_deref().and_then(|topic| to_subject(topic).ok());
+        let reply = response.as_deref().unwrap_or_default().as_bytes();
+        let body = packet.payload;
+        let checked = read_permissions::Published { subject, reply, header: &header, body };
+        if !self.client.may_send(checked) {
+            // An earlier attempt may be staged. Only a PUBREL removes it, and none follows a refusal.
+            let reason = if packet.dup { 0 } else { Reason::NotAuthorized as u8 };
+            return self.acknowledge(io, packet_type::PUBREC, id, reason);
         }
 
         self.staged.is_used = true;
@@ -1040,10 +1049,7 @@ impl Connection {
         let body = &will.payload;
         let reply = will.reply.as_deref().unwrap_or_default().as_bytes();
         let checked = read_permissions::Published { subject, reply, header: &header, body };
-        if !self.client.may_publish(subject)
-            || self.client.is_reserved_reply(reply)
-            || self.client.check_request(checked).is_err()
-        {
+        if !self.client.may_send(checked) {
             return None;
         }
 

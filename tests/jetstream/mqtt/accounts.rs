@@ -270,3 +270,17 @@ fn an_opaque_password_goes_with_the_default_sentinel() {
         Device::connect(&server, &Hello::clean("a").user("ignored", password));
     }
 }
+
+#[test]
+fn a_forbidden_qos_2_message_is_refused_before_it_is_staged() {
+    let users = "authorization { users: [{ user: u, password: p, permissions: { publish: ok } }] }";
+    let server = start("", users);
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]).user("u", "p"));
+    let reserved_reply = [vec![0x08], support::mqtt_wire::text("_R_/x")].concat();
+    for (topic, properties) in [("no", Vec::new()), ("ok", reserved_reply)] {
+        device.send(device.publish_packet(topic, 4, 9, &properties, b"x"));
+        assert_eq!(device.expect(0x50)[..3], [0, 9, 0x87], "{topic}");
+        device.send([0x62, 2, 0, 9]);
+        assert_eq!(device.expect(0x70)[..3], [0, 9, 0x92], "{topic}");
+    }
+}

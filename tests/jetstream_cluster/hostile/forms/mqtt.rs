@@ -104,3 +104,24 @@ fn forged_state_of_a_session_lends_nobody_the_rights_of_another() {
     }
     servers.assert_no_findings();
 }
+
+#[test]
+fn a_staged_message_needs_the_rights_of_its_author_and_of_who_releases_it() {
+    let mut servers = Servers::start();
+    let mut subscriber = servers.watch("A", &["private.>", "ok.>"]);
+    for (author, successor) in [("edge", "a"), ("a", "edge")] {
+        let login = |user: &str| servers.device(0, &Hello::new(author).user(user, "p"));
+        let mut first = login(author);
+        first.send(first.publish_packet("private/staged", 4, 1, &[], b"x"));
+        first.expect(0x50);
+        first.leave();
+
+        let mut second = login(successor);
+        second.send([0x62, 2, 0, 1]);
+        second.expect(0x70);
+        second.publish("ok/own", 2, false, "x");
+        let got = subscriber.next_message().subject;
+        servers.expect(got == "ok.own", format!("{successor} has released {got} of {author}"));
+    }
+    servers.assert_no_findings();
+}
