@@ -90,7 +90,8 @@ pub(super) fn has_wildcards(text: &str) -> bool {
     text.split('.').any(|token| token == "*") || text == ">" || text.ends_with(".>")
 }
 
-/// Whether a subject is within another one, token by token.
+/// Whether a subject is within another one, token by token. A `*` contains a `>` here, so this only
+/// decides whether claims are well-formed; access needs `is_subset_match`.
 pub(super) fn is_contained_in(text: &str, other: &str) -> bool {
     let own: Vec<&str> = text.split('.').collect();
     let others: Vec<&str> = other.split('.').collect();

@@ -22,7 +22,7 @@ use crate::core::auth::operators::Operators;
 use crate::core::auth::permissions::Permissions;
 use crate::core::message_trace::AccountDestination;
 use ::sublist::gsl::SimpleSublist;
-use ::sublist::subject::is_valid_publish_subject;
+use ::sublist::subject::{is_subset_match, is_valid_publish_subject};
 use jetstream::api::responses::AccountLimits as AccountStorage;
 use jetstream::shard::Tiers;
 use jetstream::shard::accounts::usage::UNTIERED;
@@ -297,6 +297,7 @@ impl Activations for ActivationCheck<'_> {
 
         let over = activation.base.expires != 0 && activation.base.expires <= self.now;
         !issues.blocking(true)
+            && is_subset_match(subject.as_bytes(), activation.subject.as_bytes())
             && self.is_trusted(exporter, &activation)
             && !activation.validate(self.now).blocking(true)
             && !over
@@ -473,5 +474,44 @@ mod tests {
         };
         assert_eq!(measured(true), ["good"]);
         assert_eq!(measured(false), Vec::<String>::new());
+    }
+
+    /// An activation for `p.*` admitted an import of `p.>`.
+    #[test]
+    fn an_activation_admits_an_import_only_if_it_matches_all_its_messages() {
+        use ::sublist::subject::match_literal;
+        const FILTERS: [&str; 9] = [">", "*", "p", "p.>", "p.*", "p.a", "*.*", "p.*.>", "p.*.*"];
+        const LITERALS: [&str; 8] = ["p", "q", "p.a", "p.b", "q.a", "p.a.b", "q.a.b", "p.a.b.c"];
+        let key = nkeys::KeyPair::new_account();
+        let exporter = Account::new(&key.public_key(), AccountLimits::default(), false);
+        let importer = nkeys::KeyPair::new_account().public_key();
+        let (log, terms) = (Logger::new(), ExportAuth::default());
+        let check = ActivationCheck { now: 1, log: &log };
+
+        for (kind, share) in
+            [(ShareKind::Stream, ExportKind::Stream), (ShareKind::Service, ExportKind::Service)]
+        {
+            for granted in FILTERS {
+                let mut activation =
+                    ActivationClaims { subject: granted.to_owned(), share, ..Default::default() };
+                activation.base.subject.clone_from(&importer);
+                let token = activation.encode(&key, 1).unwrap();
+                for subject in FILTERS {
+                    let is_covered = LITERALS.iter().all(|literal| {
+                        !match_literal(literal.as_bytes(), subject.as_bytes())
+                            || match_literal(literal.as_bytes(), granted.as_bytes())
+                    });
+                    let import = Activated {
+                        exporter: &exporter,
+                        terms: &terms,
+                        importer: &importer,
+                        token: &token,
+                        kind,
+                        subject,
+                    };
+                    assert_eq!(check.accept(&import), is_covered, "{subject} by {granted}");
+                }
+            }
+        }
     }
 }
