@@ -330,3 +330,18 @@ fn reserved_subjects_are_refused_whatever_the_permissions() {
         );
     }
 }
+
+#[test]
+fn a_flood_of_violations_is_answered_but_not_logged_in_full() {
+    let server = server("{publish: ok}");
+    let mut client = user(&server);
+    let subject = "x".repeat(3_000);
+    support::wait_until("the end of the account's budget", || {
+        for _ in 0..400 {
+            client.send(format!("PUB {subject} 0\r\n\r\n"));
+            assert_eq!(client.sync(), [publish_error(&subject)]);
+        }
+        let lines = server.log_lines();
+        lines.into_iter().find(|line| line.contains("Dropping warnings and errors of account"))
+    });
+}

@@ -17,7 +17,7 @@ use jiff::tz::TimeZone;
 
 /// The most bytes of a message or field that are logged. It has room for the longest subject of a
 /// client's default control line.
-const MAX_TEXT_BYTES: usize = 8 << 10;
+pub(super) const MAX_TEXT_BYTES: usize = 8 << 10;
 
 /// A text that may quote a peer, made fit for the log: cut to a bounded length, and with further
 /// lines indented, so that none passes for a line of the server.

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 
 use super::file::{RotatingFile, open_on_disk};
 use super::label::ConnectionLabel;
-use super::line::{About, Level, LineFormat, confined};
+use super::line::{About, Level, LineFormat, MAX_TEXT_BYTES, confined};
 use super::queue::LineQueue;
-use super::rate_limit::StatementLimiter;
+use super::rate_limit::{AccountBudgets, StatementLimiter};
 use super::syslog::{Syslog, tag_of};
 use crate::base::process::errno::PathError;
 
@@ -107,12 +107,16 @@ pub struct Logger {
     trace: AtomicBool,
     trace_verbose: AtomicBool,
     limiter: StatementLimiter,
+    budgets: AccountBudgets,
     destination: Mutex<LogDestination>,
     /// Set once the thread `log` runs.
     queue: OnceLock<Arc<LineQueue<QueuedLine>>>,
     /// Replaces every configured destination.
     custom: Option<LogSink>,
 }
+
+/// What a line costs its account besides its text: the time, the level and a label.
+const LINE_OVERHEAD_BYTES: usize = 64;
 
 /// Largest message buffer a thread keeps between lines.
 const MAX_KEPT_BUFFER: usize = 64 * 1024;
@@ -303,6 +307,18 @@ impl Logger {
         if self.allow(&key, now) {
             self.at_level(level, format_args!("{}", label.limited_line(&key)));
         }
+    }
+
+    /// Charges a warning or error to the account that has caused it. Returns whether to log it.
+    pub fn charge(&self, account: &str, text: &str) -> bool {
+        let now = Instant::now();
+        let bytes = text.len().min(MAX_TEXT_BYTES) + LINE_OVERHEAD_BYTES;
+        let has_room = self.budgets.spend(account, bytes, now);
+        if !has_room {
+            let text = "Dropping warnings and errors of account";
+            self.limited(Level::Warn, now, format_args!("{text} {account:?}: too many"));
+        }
+        has_room
     }
 
     /// Whether no statement with that key was logged lately; from now on one was.

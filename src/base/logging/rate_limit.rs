@@ -1,4 +1,4 @@
-//! Suppression of repeated statements.
+//! Suppression of repeated statements, and of an account's flood of different ones.
 //!
 //! The first statement with a given key is logged; the same key again is not, until a tick finds
 //! the entry old enough and forgets it. The key is the rendered text or, where a caller chooses
@@ -63,6 +63,39 @@ impl StatementLimiter {
     }
 }
 
+/// The bytes of warnings and errors that one account may cause in a second, in the long run.
+const ACCOUNT_BYTES_PER_SECOND: u32 = 16 * 1024;
+/// An account may spend its budget for so long in advance.
+const ACCOUNT_BURST: Duration = Duration::from_secs(64);
+
+/// How much each account has made the server log; shared by all threads.
+#[derive(Default)]
+pub(super) struct AccountBudgets {
+    /// By account: when its whole budget is available again.
+    restored: Mutex<std::collections::HashMap<String, Instant>>,
+}
+
+impl AccountBudgets {
+    /// Charges a line to an account, unless its budget is used up. Returns whether it did.
+    pub(super) fn spend(&self, account: &str, bytes: usize, now: Instant) -> bool {
+        let mut restored = self.restored.lock();
+        let from = restored.get(account).map_or(now, |at| now.max(*at));
+        if from >= now + ACCOUNT_BURST {
+            return false;
+        }
+
+        if restored.len() == restored.capacity() {
+            restored.retain(|_, at| *at > now);
+            // Room for as many again keeps this scan rare.
+            let kept = restored.len();
+            restored.reserve(kept);
+        }
+        let cost = Duration::from_secs(bytes as u64) / ACCOUNT_BYTES_PER_SECOND;
+        restored.insert(account.to_owned(), from + cost);
+        true
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -112,5 +145,19 @@ mod tests {
         assert_eq!(logged.count(), MAX_STATEMENTS);
         limiter.tick(start + TICK);
         assert!(limiter.allow("new", start + TICK));
+    }
+
+    #[test]
+    fn an_account_has_a_burst_and_then_a_rate_of_its_own() {
+        let budgets = AccountBudgets::default();
+        let start = Instant::now();
+        let kibibytes = |account: &str, second: u64| {
+            let now = start + Duration::from_secs(second);
+            (0..2_000).filter(|_| budgets.spend(account, 1024, now)).count()
+        };
+        assert_eq!(kibibytes("A", 0), 1024);
+        assert_eq!(kibibytes("B", 0), 1024);
+        assert_eq!(kibibytes("A", 1), 16);
+        assert_eq!(kibibytes("A", 3_600), 1024);
     }
 }

@@ -266,6 +266,13 @@ impl LinkState {
         self.log.at_level(level, message);
     }
 
+    /// Logs an error that an account can cause at will, within its budget.
+    pub fn account_error(&self, account: &Account, message: fmt::Arguments<'_>) {
+        if self.server.core().log.charge(&account.trace_label(), &message.to_string()) {
+            self.at_level(Level::Error, message);
+        }
+    }
+
     /// Logs that the connection was created, with the host if it was dialed.
     pub fn log_created(&self, message: fmt::Arguments<'_>) {
         let host = self.host.as_ref().map(|host| format!(" ({host})")).unwrap_or_default();

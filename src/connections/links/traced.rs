@@ -1,7 +1,6 @@
 //! Tracing of messages received from other servers: each server reports what it does with them.
 
 use super::state::LinkState;
-use crate::base::logging::Level;
 use crate::core::account::Account;
 use crate::core::delivery::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::message_trace::trigger::may_request;
@@ -47,7 +46,7 @@ impl LinkState {
             cid: self.id,
             name: link.shown.name_or_id().to_owned(),
             system: server.system_account_name(),
-            error: &|text| self.at_level(Level::Error, text),
+            error: &|text| self.account_error(account, text),
         };
         // A request of another account must not choose a subject in the system account, even if the
         // server that relayed it has left the header in. An import that allows traces uses `_R_.`.
@@ -79,7 +78,10 @@ impl LinkState {
             }
             Begun::Dropped => return,
             Begun::Forbidden(destination) => {
-                log_error!(self, "Publish Violation - Subject \"{destination}\"");
+                self.account_error(
+                    account,
+                    format_args!("Publish Violation - Subject \"{destination}\""),
+                );
                 if self.kind() == Kind::Leaf {
                     let text = format!("Permissions Violation for Publish to \"{destination}\"");
                     encode::error_line(io.reply(), text.as_bytes());

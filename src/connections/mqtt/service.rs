@@ -645,7 +645,11 @@ impl Driver {
                     entry.sessions.probed(other, is_served(&entry.account, &replies, "ML.0"));
                 }
                 Effect::Log(Level::Notice, text) => log_notice!(server.log, "{text}"),
-                Effect::Log(Level::Warn, text) => log_warn!(server.log, "{text}"),
+                Effect::Log(Level::Warn, text) => {
+                    if server.log.charge(&entry.account.trace_label(), &text) {
+                        log_warn!(server.log, "{text}");
+                    }
+                }
             }
         }
     }

@@ -633,6 +633,10 @@ impl ClientShared {
     fn log(&self, level: Level, subject: &str, message: fmt::Arguments<'_>) {
         let label = self.label.lock();
         let about = About { subject, ..label.about() };
+        let is_charged = matches!(level, Level::Warn | Level::Error) && !about.account.is_empty();
+        if is_charged && !self.server.log.charge(about.account, &format!("{label} - {message}")) {
+            return;
+        }
         self.server.log.about(level, &about, format_args!("{label} - {message}"));
     }
 

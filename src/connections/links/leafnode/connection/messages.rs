@@ -41,7 +41,7 @@ impl Leaf {
         let is_new = self.interest.weight(what.subject, what.queue, cluster) == 0;
         if is_new && usize::try_from(max).is_ok_and(|max| self.interest.count() >= max) {
             let text = "maximum subscriptions exceeded";
-            log_error!(self.link_state, "{text}");
+            self.link_state.account_error(&established.account, format_args!("{text}"));
             return self.link_state.send_error(io, text);
         }
 
@@ -96,7 +96,11 @@ impl LinkInput for Leaf {
             }
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
-                log_error!(self.link_state, "Leafnode Error {text}");
+                let line = format_args!("Leafnode Error {text}");
+                match &self.established {
+                    Some(established) => self.link_state.account_error(&established.account, line),
+                    None => log_error!(self.link_state, "{line}"),
+                }
                 if let Some(delay) = Delay::after(&text) {
                     self.delay = Some(delay);
                     self.link_state.close(io, ClosedState::ProtocolViolation);
@@ -203,7 +207,9 @@ impl LinkInput for Leaf {
                 let quoted = quote_bytes(subject);
                 let text = &refusal.text;
                 let line = format_args!("Publish Violation - Subject {quoted}: {text}");
-                self.shared.error_about(subject, line);
+                if server.core().log.charge(&account.trace_label(), &line.to_string()) {
+                    self.shared.error_about(subject, line);
+                }
                 let (header, body) = refusal.reply(established.link.headers);
                 let owned = OwnedMessage::new(header.as_bytes(), body.as_bytes());
                 let error = owned.message(way_back.map_or(reply, |(routed, _)| routed), b"");
