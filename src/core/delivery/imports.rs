@@ -7,7 +7,7 @@
 use super::owned::confine_trace;
 use super::subjects::{ACK_PREFIX, expects_delivery};
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
-use crate::core::account::responses::{Response, reply_subject};
+use crate::core::account::responses::{MAX_HOPS, Response, reply_subject};
 use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
 use crate::core::latency::{MissingReply, Tracked, sampling};
 use crate::core::message_trace::{DESTINATION, DISABLED, Tracer};
@@ -30,10 +30,6 @@ use std::time::Instant;
 const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
 /// The suffix of a fast batch publish's reply subject, which encodes the batch operation.
 const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
-
-/// The longest chain of service imports. Each hop is a nested delivery, so the accounts' imports
-/// must not control the recursion depth.
-const MAX_HOPS: usize = 64;
 
 /// The most account crossings of one message after its first service import. Accounts that each
 /// import a service from two others would otherwise double the work with every layer, on the
@@ -272,8 +268,7 @@ impl Fanout {
                 self.cross(stager, exporter, hop, origin, &message, &mut || owned.payload())
             }
             None => {
-                let far_reply = message.far_reply.filter(|_| expected.is_none());
-                let message = Message { reply, far_reply, tail: None, ..*message };
+                let message = Message { reply, tail: None, ..*message };
                 let message = message.routed_to(&subject);
                 self.cross(stager, exporter, hop, origin, &message, share)
             }
@@ -427,7 +422,6 @@ impl Fanout {
 
         let crossing = Message {
             reply: expected.as_deref().unwrap_or(if keeps_reply { message.reply } else { b"" }),
-            far_reply: message.far_reply.filter(|_| keeps_reply),
             tail: message.tail.filter(|_| keeps_reply),
             ..*message
         };
@@ -485,6 +479,7 @@ impl Fanout {
         }
 
         let here = std::mem::take(&mut self.traffic);
+        let message = &Message { far_reply: None, ..*message };
         self.hops.push(hop);
         let delivered = self.deliver(stager, account, origin, message, share);
         self.hops.pop();
