@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 const VERSION: u8 = 1;
 
 /// By [`DeliveryId::consumer`], the sequence up to which no message is delivered again.
-pub type AckFloors = BTreeMap<u64, u64>;
+pub(super) type AckFloors = BTreeMap<u64, u64>;
 
 /// The held ids that a resumed session has loaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
