@@ -3,7 +3,7 @@
 use super::servers::{ENTRIES, Servers, on_server, received};
 use crate::harness::eventually;
 use nats_server::base::identity::name_hash;
-use serde_json::json;
+use serde_json::{Value, json};
 
 #[test]
 #[ignore = "long"]
@@ -26,8 +26,12 @@ fn a_chain_of_pending_responses_overflows_no_stack() {
         sides.iter_mut().for_each(|(leaf, ..)| leaf.send_line("PONG"));
     }
 
-    // The consumer looks for interest in its deliver subject.
-    tenant.create_consumer("S", json!({ "durable_name": "c", "deliver_subject": reply }));
+    // The consumer looks for interest in the reply subject of a pull.
+    tenant.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+    let [(leaf, ..), _] = &mut sides;
+    leaf.publish("$JS.ACK.S.c.1.0.0.1.0", &reply, "", b"+NXT");
+    leaf.flush();
+    tenant.api_ok("CONSUMER.INFO.S.c", Value::Null);
     assert_eq!(tenant.publish("S", "alive"), 1);
 }
 
