@@ -98,6 +98,8 @@ fn the_consumer_of_a_copy_follows_the_retention_of_its_origin() {
             server.change("O", &json!({"retention": retention}));
             for restarts in [false, true] {
                 if restarts {
+                    // Or the copy would subscribe to its former durable's subject again.
+                    server.seed += 1;
                     server.restart();
                 }
                 published = server.publish("o.a", "");

@@ -217,6 +217,8 @@ pub(crate) struct TestServer {
     pub engine: Shard,
     router: Router,
     pub now: Timestamp,
+    /// The seed of the next start. With the same one, an engine repeats its random subjects.
+    pub seed: u64,
     disk: Arc<SimDisk>,
     settings: Settings,
     accounts: Vec<(String, Option<Tiers>)>,
@@ -246,10 +248,12 @@ impl TestServer {
         let accounts =
             accounts.iter().map(|(name, tiers)| ((*name).to_owned(), tiers.clone())).collect();
         let now = Timestamp::from_seconds(1_700_000_000);
+        let seed = 7;
         let mut server = TestServer {
-            engine: engine(&settings, &disk),
+            engine: engine(&settings, &disk, seed),
             router: Router::default(),
             now,
+            seed,
             disk,
             settings,
             accounts,
@@ -278,7 +282,7 @@ impl TestServer {
         self.router.subscriptions.retain(|s| matches!(s.to, To::Client(_)));
         self.router.watched.clear();
         self.router.queue.clear();
-        self.engine = engine(&self.settings, &self.disk);
+        self.engine = engine(&self.settings, &self.disk, self.seed);
         self.add_accounts();
     }
 
@@ -688,9 +692,9 @@ impl TestServer {
     }
 }
 
-fn engine(settings: &Settings, disk: &Arc<SimDisk>) -> Shard {
+fn engine(settings: &Settings, disk: &Arc<SimDisk>, seed: u64) -> Shard {
     let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
-    Shard::new(settings.clone(), disk.clone(), secrets, 7)
+    Shard::new(settings.clone(), disk.clone(), secrets, seed)
 }
 
 /// Runs a test with streams in memory and with streams in files.
