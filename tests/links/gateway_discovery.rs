@@ -66,6 +66,7 @@ fn a_configured_gateway_is_dialed_for_ever_and_a_discovered_one_is_given_up() {
     );
 }
 
+/// The first attempt may still reach the listener of the dying server, and log no error.
 #[test]
 fn a_discovered_gateway_is_dialed_as_often_as_configured() {
     run(r#"start B gateway=B{connect_retries: 2} {reconnect_error_reports: 1}
@@ -75,7 +76,8 @@ fn a_discovered_gateway_is_dialed_as_often_as_configured() {
         start CLOCK gateway=X:Y/Z {debug: true}
         kill A
         log CLOCK (attempt 6)
-        count B 3..3 Error connecting to implicit gateway "A"
+        count B 1..1 (attempt 3): dial tcp
+        count B 0..0 (attempt 4)
         gateways B,C=1/1"#);
 }
 

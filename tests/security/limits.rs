@@ -45,7 +45,8 @@ impl Tenant {
 
     fn api(&mut self, call: &str, body: Value) -> Value {
         let reply = self.request(&format!("$JS.API.{call}"), "", &body.to_string());
-        serde_json::from_str(&reply[reply.find('{').expect("a body")..]).expect("JSON")
+        let json = reply.split_once("\r\n\r\n").map_or(reply.as_str(), |(_, body)| body);
+        serde_json::from_str(json).expect("JSON")
     }
 
     fn stream(&mut self, name: &str, mut config: Value) -> Value {
