@@ -83,7 +83,8 @@ impl FileStore {
             Timestamp::from_nanos(self.now),
         );
 
-        if replaced {
+        // A search loads a block, and a subject's only message needs none.
+        if replaced && held.messages > 1 {
             self.remove_oldest_of(message.subject)?;
         } else {
             self.enforce_per_subject_on(message.subject, held)?;

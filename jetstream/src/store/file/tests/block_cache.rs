@@ -544,3 +544,24 @@ fn the_buffer_of_a_dropped_block_is_kept_until_the_stream_is_idle() {
     rig.tick_after(11.0);
     assert_eq!(rig.store().cache.spare_tails().count(), 0);
 }
+
+/// Client libraries give buckets the discard policy `new`.
+#[test]
+fn a_put_does_not_load_the_block_of_its_former_value() {
+    for discard in [crate::config::DiscardPolicy::Old, crate::config::DiscardPolicy::New] {
+        let mut rig = Rig::small(256 << 10, |config| {
+            config.max_msgs_per_subject = 1;
+            config.discard = discard;
+        });
+        rig.cache_bytes = 512 << 10;
+        rig.reopen();
+        for key in 0..1_000 {
+            rig.put(&format!("k.{key}"), &"x".repeat(4_000));
+            rig.store().sync().unwrap();
+        }
+
+        let read = rig.bytes_read_by(|rig| _ = rig.put("k.100", "second"));
+        assert!((1..32 << 10).contains(&read), "{read} bytes with {discard:?}");
+        assert_eq!(rig.state().messages, 1_000);
+    }
+}
