@@ -83,7 +83,7 @@ impl FileStore {
             Timestamp::from_nanos(self.now),
         );
 
-        // A search loads a block, and a subject's only message needs none.
+        // A subject's only message needs no search.
         if replaced && held.messages > 1 {
             self.remove_oldest_of(message.subject)?;
         } else {

@@ -25,6 +25,7 @@ use super::record::{
 use super::scan::{ScanItem, scan_verified};
 use super::sketch::{self, Sketch, Wanted};
 use super::subject_index::{Slots, SubjectHash, SubjectIndex};
+use super::subject_sequences::SubjectSequences;
 use crate::disk::DiskFile;
 use crate::store::seqset::SequenceSet;
 use crate::util::work_counter;
@@ -132,6 +133,8 @@ pub(super) struct Block {
     /// The sorted hashes of all its subjects, and maybe of removed ones, once a search has had to
     /// pass the block.
     pub subject_hashes: Option<Box<[SubjectHash]>>,
+    /// Where its subjects are, once a large bucket has searched the block.
+    pub subject_sequences: Option<SubjectSequences>,
 }
 
 /// How many messages of each subject a block had, so that the next consumer with a filter need not
@@ -183,6 +186,7 @@ impl Block {
             usage: BlockUse::default(),
             counted: None,
             subject_hashes: None,
+            subject_sequences: None,
         }
     }
 
@@ -300,6 +304,9 @@ impl Block {
         self.raw_len = content.len() as u64;
         self.written = self.raw_len;
         self.last_checksum = trailing_checksum(content).unwrap_or_default();
+        // Or the messages that compactions have dropped would use up the room for these.
+        self.subject_hashes = None;
+        self.subject_sequences = None;
     }
 
     /// Whether all bytes of the block are loaded.
@@ -360,6 +367,7 @@ impl Block {
         if record.kind == RecordKind::Message {
             self.is_without_ids = false;
             self.subject_hashes = None;
+            self.subject_sequences = None;
             loaded.put_slot(record.seq, offset);
             self.marks.record(offset, record.seq);
             let slot = loaded.slot_from(record.seq);

@@ -52,6 +52,8 @@ pub(super) struct BlockCache {
     accesses: u64,
     deadline: Option<i64>,
     windows: Windows,
+    /// The record of [`BlockCache::keep_record`], with the index of its block.
+    record: Option<(u32, ColdRecord)>,
     spare: SpareTails,
 }
 
@@ -65,6 +67,7 @@ impl BlockCache {
             accesses: 0,
             deadline: None,
             windows: Windows::default(),
+            record: None,
             spare: SpareTails::default(),
         }
     }
@@ -143,6 +146,7 @@ impl BlockCache {
             return;
         }
 
+        self.record = None;
         let oldest = self.windows.expire(now.saturating_sub(self.idle_nanos));
         let mut next = oldest.map(|used| used.saturating_add(self.idle_nanos));
         for block in blocks {
@@ -170,7 +174,7 @@ impl BlockCache {
                 block.marks = Marks::default();
             }
         }
-        self.windows.clear();
+        self.forget_windows();
         self.spare.clear();
     }
 
@@ -185,9 +189,21 @@ impl BlockCache {
         self.arm(now);
     }
 
-    /// The record of a live sequence in `block`, if a window holds it.
+    /// Keeps one record like a window, until the next. A put needs the value that it displaces
+    /// several times: to find it, to compare its size, and to remove it.
+    pub(super) fn keep_record(&mut self, block: u32, record: ColdRecord, now: i64) {
+        self.record = Some((block, record));
+        self.arm(now);
+    }
+
+    /// The record of a live sequence in `block`, if it is kept or a window holds it.
     pub(super) fn find(&mut self, block: u32, seq: u64, now: i64) -> Option<ColdRecord> {
-        self.windows.find(block, seq, now)
+        match &self.record {
+            Some((index, record)) if *index == block && record.raw.seq == seq => {
+                Some(record.clone())
+            }
+            _ => self.windows.find(block, seq, now),
+        }
     }
 
     /// The read windows.
@@ -198,11 +214,13 @@ impl BlockCache {
     /// Drops the windows of a block whose content changes.
     pub(super) fn forget_windows_of(&mut self, block: u32) {
         self.windows.forget(block);
+        self.record = None;
     }
 
     /// Drops all windows, because sequences are given out again.
     pub(super) fn forget_windows(&mut self) {
         self.windows.clear();
+        self.record = None;
     }
 
     /// Shifts all times after a step of the wall clock.

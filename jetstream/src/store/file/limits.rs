@@ -38,7 +38,7 @@ impl FileStore {
         };
         let held = Held { messages: self.totals.messages, bytes: self.totals.bytes, of_subject };
         let admission = Admission::check(&self.config, held, message.header, len)?;
-        admission.confirm(|| match self.first_of_subject(message.subject, 0)? {
+        admission.confirm(|| match self.first_of_subject(message.subject)? {
             Some(seq) => self.record_len(seq),
             None => Ok(0),
         })
@@ -100,7 +100,7 @@ impl FileStore {
 
     /// Removes the oldest message of a subject that is above its limit. Returns whether it did.
     pub(super) fn remove_oldest_of(&mut self, subject: &[u8]) -> StoreResult<bool> {
-        let Some(seq) = self.first_of_subject(subject, 0)? else { return Ok(false) };
+        let Some(seq) = self.first_of_subject(subject)? else { return Ok(false) };
 
         // The lookup may have found older messages damaged, and so have met the limit already.
         let held = self.subjects.find(subject).map_or(0, |info| info.total);

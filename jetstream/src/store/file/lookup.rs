@@ -88,6 +88,16 @@ impl FileStore {
         filter: &SubjectFilter,
         start: u64,
     ) -> StoreResult<Lookup> {
+        // The leader of a full bucket asks this for each put.
+        if let SubjectFilter::Literal(subject) = filter
+            && start <= self.totals.first.seq
+            && self.is_large_bucket()
+            && let Some(message) = self.oldest_message(subject)?
+        {
+            self.check_not_lost(start, message.sequence().get())?;
+            return Ok(Lookup::Found(message));
+        }
+
         let mut start = start;
         loop {
             let mut allowance = u64::MAX;
@@ -95,6 +105,16 @@ impl FileStore {
                 Search::Ended(found) => return Ok(found),
                 Search::Paused(next) => start = next.get(),
             }
+        }
+    }
+
+    /// The oldest message of a subject; `None` if the subject tree has none, or it is damaged.
+    fn oldest_message(&mut self, subject: &[u8]) -> StoreResult<Option<StoredMessage>> {
+        self.check_open()?;
+        let Some(seq) = self.first_of_subject(subject)? else { return Ok(None) };
+        match self.load_message(seq) {
+            Err(StoreError::CorruptMessage { .. }) => Ok(None),
+            loaded => loaded,
         }
     }
 
@@ -399,15 +419,11 @@ impl FileStore {
         Ok(None)
     }
 
-    /// The first sequence of a subject at or after `from`.
-    pub(super) fn first_of_subject(
-        &mut self,
-        subject: &[u8],
-        from: u64,
-    ) -> StoreResult<Option<u64>> {
+    /// The first sequence of a subject.
+    pub(super) fn first_of_subject(&mut self, subject: &[u8]) -> StoreResult<Option<u64>> {
         let Some(info) = self.subjects.find(subject).copied() else { return Ok(None) };
         if info.total == 1 && info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {
-            return Ok((info.last >= from).then_some(info.last));
+            return Ok(Some(info.last));
         }
 
         let mut position = self.blocks.partition_point(|block| block.index < info.first_block);
@@ -418,19 +434,13 @@ impl FileStore {
             }
             let is_at_end = index == info.first_block || index == info.last_block;
             if !block.is_empty()
-                && block.last.seq >= from
                 && (is_at_end || self.may_hold(position, subject)?)
+                && let Some(seq) = self.first_in_block(position, subject)?
             {
-                self.load_for_index(position)?;
-                let found = first_in_block(&mut self.blocks[position], subject, from);
-                if let Some(seq) = found {
-                    if from <= self.totals.first.seq
-                        && let Some(info) = self.subjects.find_mut(subject)
-                    {
-                        info.first_block = index;
-                    }
-                    return Ok(Some(seq));
+                if let Some(info) = self.subjects.find_mut(subject) {
+                    info.first_block = index;
                 }
+                return Ok(Some(seq));
             }
             position += 1;
         }
@@ -627,10 +637,6 @@ impl Candidate {
 
 fn is_unindexed(filter: &SubjectFilter) -> bool {
     matches!(filter, SubjectFilter::Literal(subject) if !sublist_indexes(subject))
-}
-
-pub(super) fn first_in_block(block: &mut Block, subject: &[u8], from: u64) -> Option<u64> {
-    block.loaded.as_mut()?.first_of(subject, SubjectHash::of(subject), from)
 }
 
 pub(super) fn last_in_block(block: &mut Block, subject: &[u8], to: u64) -> Option<u64> {

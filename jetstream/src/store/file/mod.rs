@@ -27,7 +27,7 @@
 //! `last_sequences` (one search for many subjects), `summary_cache` (what recovery keeps),
 //! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
 //! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
-//! `takeover` (the index of a Go server).
+//! `takeover` (the index of a Go server), `subject_sequences` (a key's oldest value).
 
 mod append;
 pub mod archive;
@@ -73,6 +73,7 @@ mod snapshot;
 mod sources;
 mod store;
 mod subject_index;
+mod subject_sequences;
 mod subject_totals;
 mod summaries;
 mod summary;

@@ -90,6 +90,7 @@ impl Marks {
 }
 
 /// A verified record that was read without loading its block.
+#[derive(Debug, Clone)]
 pub(super) struct ColdRecord {
     pub raw: RawRecord,
     /// The record's bytes up to the end of its payload.
@@ -120,11 +121,16 @@ impl FileStore {
         let (start, end) = self.span_of(block, seq)?;
         let piece = self.read_piece(block, start, end)?;
         let (raw, at) = find(&piece, block, seq)?;
+        let index = block.index;
         let marks = &mut self.blocks.get_mut(position)?.marks;
         marks.last_read = seq;
         marks.reads = marks.reads.saturating_add(1);
         let bytes = Bytes::from(piece).slice(at..at + raw.payload.end);
-        Some(ColdRecord { raw, bytes })
+        let record = ColdRecord { raw, bytes };
+        if self.is_large_bucket() {
+            self.cache.keep_record(index, record.clone(), self.now);
+        }
+        Some(record)
     }
 
     /// Whether [`FileStore::read_cold`] knows where to find the record. It reads nothing.

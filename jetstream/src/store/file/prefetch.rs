@@ -49,7 +49,7 @@ impl FileStore {
     fn load_for_limits(&mut self, subject: &[u8], bytes: u64) -> StoreResult<()> {
         if let Some(max) = limit(self.config.max_msgs_per_subject)
             && self.subjects.find(subject).is_some_and(|info| info.total >= max)
-            && let Some(oldest) = self.first_of_subject(subject, 0)?
+            && let Some(oldest) = self.first_of_subject(subject)?
         {
             self.load_for_removal(oldest)?;
         }

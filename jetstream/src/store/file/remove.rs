@@ -206,13 +206,9 @@ impl FileStore {
         Ok(())
     }
 
-    /// Length of a live message's record.
+    /// The bytes that the removal of a message would free; none if it is absent or damaged.
     pub(super) fn record_len(&mut self, seq: u64) -> StoreResult<u64> {
-        let Some(position) = self.position_of(seq) else { return Ok(0) };
-        self.load_block(position)?;
-        let Some(position) = self.position_of(seq) else { return Ok(0) };
-        let raw = self.blocks[position].verified(seq).ok();
-        Ok(raw.map_or(0, |raw| raw.len as u64))
+        Ok(self.read_for_removal(seq)?.map_or(0, |(removed, ..)| removed.bytes))
     }
 
     /// Removes a live message from all totals and indexes, and writes a tombstone if the removal

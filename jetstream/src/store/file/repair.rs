@@ -314,6 +314,7 @@ impl FileStore {
 
         block.counted = None;
         block.subject_hashes = None;
+        block.subject_sequences = None;
         block.is_without_ids = false;
         self.reclaimer.mark_unread(block);
         if self.lost.sequences.is_empty() {

@@ -11,6 +11,7 @@ mod every_store;
 mod false_index;
 mod faults;
 mod full_disk;
+mod large_buckets;
 mod many_subjects;
 mod model;
 mod ranges;

@@ -197,11 +197,13 @@ fn check_live(rig: &mut Rig, model: &Model, context: &str) {
 
     for (subject, _) in found {
         let which = SubjectFilter::new(&subject);
+        let oldest = rig.store().load_next(&which, StreamSequence::ZERO).unwrap().sequence();
         let last = rig.store().load_last(&which).unwrap().unwrap().sequence().get();
         let of = |(number, (s, _)): (&u64, &Message)| (s.as_bytes() == subject).then_some(*number);
         assert_eq!(model.messages.iter().rev().find_map(of), Some(last), "{context}");
         let first = rig.store().filtered_state(StreamSequence::ZERO, &which).unwrap().first.get();
         assert_eq!(model.messages.iter().find_map(of), Some(first), "{context}");
+        assert_eq!(oldest, seq(first), "{context}");
         let pending = rig.store().num_pending(seq(middle), &which, false).unwrap().total;
         let expected = model.messages.range(middle..).filter_map(of).count() as u64;
         assert_eq!(pending, expected, "{context}: from {middle}");
