@@ -9,9 +9,10 @@ use super::{Consumer, Turn};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
 use crate::api::responses::ClusterInfo;
-use crate::config::{DeliverPolicy, RetentionPolicy};
+use crate::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
 use crate::consumer::store::run::DeliveryRun;
 use crate::gojson;
+use crate::store::error::{StoreError, StoreResult};
 use crate::types::StreamSequence;
 use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
@@ -95,37 +96,49 @@ impl Consumer {
     /// Resets the durable consumer of a mirror or source that waits for the reply to its request. A
     /// leader that applied the request as a follower has not done so, and a Go server takes all
     /// that the reply shows as delivered for stored.
-    pub(crate) fn reset_for_source(&mut self, turn: &mut Turn<'_>) {
+    ///
+    /// # Errors
+    /// `10012` if the stream cannot be searched for the requested start.
+    pub(crate) fn reset_for_source(&mut self, turn: &mut Turn<'_>) -> Result<(), ApiError> {
         let is_waiting = self.config().sourcing && !self.config().direct && !self.is_active();
         if !is_waiting || self.is_silent() {
-            return;
+            return Ok(());
         }
-        let earlier = self.earlier_start(turn);
+        let earlier = self.earlier_start(self.config(), turn);
+        let earlier = earlier.map_err(|error| self.start_not_found(&error))?;
         if earlier.is_some() || !self.progress.delivered().consumer.is_zero() {
             self.move_to(turn, earlier);
         }
+        Ok(())
     }
 
-    /// The sequence that [`EARLIER_START`] names, if the ack floor has passed it.
-    pub(super) fn earlier_start(&mut self, turn: &mut Turn<'_>) -> Option<StreamSequence> {
-        let start = self.config().metadata.get(EARLIER_START)?;
-        let found = match start.parse::<u64>() {
-            Ok(sequence) => Ok(StreamSequence::new(sequence)),
-            Err(_) => turn.store.sequence_from_time(DateTime::parse(start).ok()?.to_timestamp()),
+    /// The sequence that [`EARLIER_START`] names in `config`, if the ack floor has passed it.
+    pub(super) fn earlier_start(
+        &self,
+        config: &ConsumerConfig,
+        turn: &mut Turn<'_>,
+    ) -> StoreResult<Option<StreamSequence>> {
+        let Some(start) = config.metadata.get(EARLIER_START) else { return Ok(None) };
+        let sequence = if let Ok(sequence) = start.parse::<u64>() {
+            StreamSequence::new(sequence)
+        } else if let Ok(time) = DateTime::parse(start) {
+            turn.store.sequence_from_time(time.to_timestamp())?
+        } else {
+            // No server has written this value.
+            return Ok(None);
         };
-        match found {
-            Ok(sequence) => {
-                let first = sequence.max(turn.store.fast_state().first_seq);
-                (first <= self.progress.floor.stream).then_some(first)
-            }
-            Err(error) => {
-                self.warn(format!(
-                    "JetStream consumer '{}' could not find its new start: {error}",
-                    self.label()
-                ));
-                None
-            }
-        }
+        let first = sequence.max(turn.store.fast_state().first_seq);
+        Ok((first <= self.progress.floor.stream).then_some(first))
+    }
+
+    /// Logs a failure of [`Consumer::earlier_start`], and returns the error that makes the source
+    /// ask again. After a success it would skip the messages below the ack floor.
+    pub(super) fn start_not_found(&mut self, error: &StoreError) -> ApiError {
+        self.warn(format!(
+            "JetStream consumer '{}' could not find its new start: {error}",
+            self.label()
+        ));
+        ErrorKind::ConsumerCreate.with("the stream cannot be read")
     }
 
     pub(super) fn reset_to(

@@ -9,6 +9,7 @@ use crate::config::{ConsumerConfig, RetentionPolicy};
 use crate::consumer::store::run::filter_digest;
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
+use crate::types::StreamSequence;
 use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -24,7 +25,7 @@ impl Consumer {
     /// reports it with [`Consumer::interest_changed`].
     ///
     /// # Errors
-    /// What cannot change (`10012`, `10013`, `10116`); `10012` with the text of a failed write;
+    /// What cannot change (`10012`, `10013`, `10116`); `10012` after a failed read or write;
     /// `10149` when the consumer is closed.
     pub fn update_config(
         &mut self,
@@ -39,7 +40,9 @@ impl Consumer {
             && turn.interest.has_interest(deliver_subject);
         update::check(self.config(), &requested, is_bound)?;
         requested.pause_until = requested.pause_until.map(DateTime::to_utc);
-        self.apply_config(turn, requested)
+        let earlier = self.requested_start(&requested, turn);
+        let earlier = earlier.map_err(|error| self.start_not_found(&error))?;
+        self.apply_config(turn, requested, earlier)
             .map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
         self.advise_if_paused(turn.now);
         self.check_invariants();
@@ -58,7 +61,10 @@ impl Consumer {
         mut config: ConsumerConfig,
     ) -> Result<(), ApiError> {
         config.pause_until = config.pause_until.map(DateTime::to_utc);
-        self.apply_config(turn, config).map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
+        // `reset_for_source` repeats a failed search before the reply, and refuses the request.
+        let earlier = self.requested_start(&config, turn).ok().flatten();
+        self.apply_config(turn, config, earlier)
+            .map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
         self.check_invariants();
         Ok(())
     }
@@ -72,13 +78,29 @@ impl Consumer {
         config.pause_until = until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
         let level = config.required_api_level();
         level::set_required(&mut config.metadata, level);
-        self.apply_config(turn, config)
+        self.apply_config(turn, config, None)
             .map_err(|error| ErrorKind::ConsumerStoreFailed.with(error))?;
         self.check_invariants();
         Ok(())
     }
 
-    fn apply_config(&mut self, turn: &mut Turn<'_>, config: ConsumerConfig) -> StoreResult<()> {
+    /// The [`Consumer::earlier_start`] of `new`, if that is a source's request for its durable.
+    fn requested_start(
+        &self,
+        new: &ConsumerConfig,
+        turn: &mut Turn<'_>,
+    ) -> StoreResult<Option<StreamSequence>> {
+        let is_request =
+            new.sourcing && !new.direct && self.config().deliver_subject != new.deliver_subject;
+        if is_request && !self.is_asleep() { self.earlier_start(new, turn) } else { Ok(None) }
+    }
+
+    fn apply_config(
+        &mut self,
+        turn: &mut Turn<'_>,
+        config: ConsumerConfig,
+        earlier: Option<StreamSequence>,
+    ) -> StoreResult<()> {
         let old = self.config().clone();
         self.store.update_config(config)?;
         let new = self.config().clone();
@@ -136,8 +158,6 @@ impl Consumer {
         }
         if new.sourcing && !new.direct {
             // A source that requests its consumer again resumes after its ack floor at the latest.
-            let is_request = old.deliver_subject != new.deliver_subject;
-            let earlier = if is_request { self.earlier_start(turn) } else { None };
             self.move_to(turn, earlier);
         }
         if changes_filters {

@@ -356,3 +356,24 @@ fn a_source_of_a_work_queue_misses_nothing_when_its_consumer_changes_leader_or_i
         assert_eq!((cluster.content("T"), cluster.content("S")), (numbers(0..10), numbers(0..0)));
     }
 }
+
+#[test]
+fn a_committed_request_is_refused_if_the_origin_cannot_search_for_its_start() {
+    let mut cluster =
+        TestCluster::with_stream(json!({ "retention": "workqueue", "num_replicas": 1 }));
+    cluster.send("s.b", "", "1");
+    cluster.send("s.a", "", "0");
+    let narrow = json!({ "name": "S", "filter_subject": "s.a" });
+    cluster.add_stream(json!({ "name": "T", "sources": [narrow] }));
+    // The block leaves the cache.
+    cluster.seconds(30);
+
+    let host = cluster.leader_of("S");
+    cluster.synced_disk(host).deny("/js/A/streams/S/msgs/1.blk");
+    let wider = json!({ "name": "S", "opt_start_time": "2020-01-01T00:00:00Z" });
+    cluster.update("T", json!({ "sources": [wider] }));
+    cluster.seconds(2);
+    cluster.disk(host).end_outage();
+    cluster.seconds(30);
+    assert_eq!(cluster.content("T"), numbers(0..2), "{}", cluster.log());
+}

@@ -6,7 +6,7 @@
 use super::info::InfoOptions;
 use super::request::ApiResult;
 use super::request::{CompletedRequest, Requester};
-use crate::api::responses::{Response, Success};
+use crate::api::responses::{EmptyBody, Response, Success};
 use crate::api::subjects::{Call, StreamCall, is_cancel_move};
 use crate::consumer::ConsumerInfo;
 use crate::shard::commit::pending_replies::{PendingReplies, PendingReply, SyncTarget};
@@ -37,6 +37,11 @@ impl<'a> ReplyTo<'a> {
         request: (&str, &dyn Requester),
         cx: &mut ShardContext<'_>,
     ) {
+        let error = id.consumer().and_then(|id| {
+            entry.with_consumer(id, cx, |it, turn| it.consumer.reset_for_source(turn))?.err()
+        });
+        let is_error = error.is_some();
+
         let is_new = announcement == Announcement::Created;
         let (call, json, awaited) = match id {
             AssetId::Stream(_) => {
@@ -52,8 +57,12 @@ impl<'a> ReplyTo<'a> {
                 let call = Call::Stream { stream: "", call };
                 (call, success(&call, info), SyncTarget::Stream)
             }
+            AssetId::Consumer(id) if is_error => {
+                let call = Call::ConsumerCreate { stream: "" };
+                let refusal = Response { kind: call.response_type(), error, body: EmptyBody {} };
+                (call, refusal.to_json(), SyncTarget::Consumer(id))
+            }
             AssetId::Consumer(id) => {
-                entry.with_consumer(id, cx, |it, turn| it.consumer.reset_for_source(turn));
                 let Some(mut info) = entry.consumer_info(id, true, cx) else { return };
                 // A replicated consumer has begun to deliver by now. Clients count on `num_pending`
                 // from before that.
@@ -82,7 +91,7 @@ impl<'a> ReplyTo<'a> {
             subject,
             request: b"",
             response: &json,
-            is_error: false,
+            is_error,
             requester,
         };
         cx.record_response(&replied);

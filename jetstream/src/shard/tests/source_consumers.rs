@@ -218,3 +218,24 @@ fn a_source_with_a_wider_filter_gets_the_jobs_that_it_had_passed() {
         }
     }
 }
+
+/// The request succeeded, and the durable went on after its ack floor.
+#[test]
+fn a_source_asks_again_if_its_origin_cannot_search_for_its_start() {
+    let mut server = with_origin("workqueue");
+    server.publish_many("o.b", 2);
+    server.publish("o.a", "");
+    server.stream(json!({"name": "T", "sources": sources(&["o.a"])}));
+    // The block leaves the cache.
+    server.seconds(30);
+
+    server.disk().deny("/js/$G/streams/O/msgs/1.blk");
+    let wider = json!({"name": "O", "opt_start_time": "2020-01-01T00:00:00Z"});
+    server.change("T", &json!({"sources": [wider]}));
+    server.seconds(3);
+    assert_eq!(server.messages("T"), 1);
+
+    server.disk().end_outage();
+    server.seconds(30);
+    assert_eq!((server.messages("T"), server.messages("O")), (3, 0));
+}
