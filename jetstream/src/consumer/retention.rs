@@ -2,8 +2,8 @@
 
 use super::{Consumer, ConsumerOp};
 use crate::config::{AckPolicy, RetentionPolicy};
+use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::run::DeliveryRun;
-use crate::consumer::store::state::ConsumerState;
 use crate::types::StreamSequence;
 
 impl Consumer {
@@ -12,15 +12,15 @@ impl Consumer {
         self.retention = retention;
     }
 
-    /// The state that a successor starts from: that of its replicas, or else of its store.
-    fn recorded_state(&self) -> Option<&ConsumerState> {
-        self.committed_store().unwrap_or(&self.store).state().ok()
+    /// The store that a successor starts from: that of its replicas, or else its own.
+    fn recorded(&self) -> &ConsumerStore {
+        self.committed_store().unwrap_or(&self.store)
     }
 
     /// The last sequence that the consumer is recorded to have delivered or skipped.
     pub(crate) fn recorded_position(&self) -> StreamSequence {
-        let position = |state: &ConsumerState| state.delivered.stream.max(state.ack_floor.stream);
-        self.recorded_state().map_or(StreamSequence::ZERO, position)
+        let state = self.recorded().last_state();
+        state.delivered.stream.max(state.ack_floor.stream)
     }
 
     /// The lowest sequence that the stream may have kept for this consumer. The ack floor passes
@@ -29,7 +29,7 @@ impl Consumer {
         if self.awaits_durable() {
             return StreamSequence::ZERO;
         }
-        let Ok(state) = self.store.state() else { return StreamSequence::ZERO };
+        let state = self.store.last_state();
         let exhausted = state.redelivered.keys().next().copied();
         let skipped = self.skip_list.as_ref().map(|list| list.first);
         exhausted.into_iter().chain(skipped).fold(state.ack_floor.stream.next(), Ord::min)
@@ -57,7 +57,8 @@ impl Consumer {
     /// Whether a job is in the consumer's [`DeliveryRun`]. If the consumer takes such a job and
     /// does not need it, it has acknowledged it.
     pub(crate) fn has_in_run(&self, job: StreamSequence) -> bool {
-        self.recorded_state().is_some_and(|state| {
+        // A closed consumer vouches for no job, so the job stays.
+        self.recorded().state().is_ok_and(|state| {
             state.run.is_some_and(|run| run.filters == self.filter_digest && run.first <= job)
                 && job <= state.delivered.stream
         })

@@ -126,6 +126,11 @@ impl ConsumerStore {
         Ok(&self.state)
     }
 
+    /// The state, or the one with which the store was closed.
+    pub(crate) fn last_state(&self) -> &ConsumerState {
+        &self.state
+    }
+
     /// The configuration in force.
     pub fn config(&self) -> &ConsumerConfig {
         &self.config

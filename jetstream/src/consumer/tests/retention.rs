@@ -228,3 +228,13 @@ fn a_reset_that_skips_nothing_keeps_the_proof_of_acknowledgements() {
     fixture.turn(|consumer, turn| consumer.reset(turn, None)).expect("allowed");
     assert!(fixture.consumer.has_in_run(1.into()));
 }
+
+#[test]
+fn a_closed_consumer_keeps_its_positions() {
+    let mut fixture = retaining(RetentionPolicy::Interest, push(|_| {}));
+    fixture.publish_many(3);
+    fixture.ack(1);
+    let consumer = &mut fixture.consumer;
+    consumer.stop(Timestamp::ZERO).expect("it is in memory");
+    assert_eq!((consumer.first_retained().get(), consumer.recorded_position().get()), (2, 3));
+}

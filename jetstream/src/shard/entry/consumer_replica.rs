@@ -184,7 +184,7 @@ impl ConsumerEntry {
 
     /// The [`ConsumerState::stream_end`] of a consumer that runs here.
     pub fn stream_end(&self) -> StreamSequence {
-        self.consumer.store().state().map_or(StreamSequence::ZERO, |state| state.stream_end)
+        self.consumer.store().last_state().stream_end
     }
 
     /// The pull requests that wait, or whose messages wait for a commit.
