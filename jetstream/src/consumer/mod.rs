@@ -108,6 +108,7 @@ pub use index::FilterIndex;
 pub use info::ConsumerInfo;
 pub use num_pending::{Count, Counted};
 pub use replicated::ConsumerOp;
+pub(crate) use sourcing::OUTDATED_THRESHOLD;
 pub use subject_order::{Index, Indexing};
 use subjects::Names;
 pub use subjects::{AckFormat, ConsumerContext};

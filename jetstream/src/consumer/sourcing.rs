@@ -15,12 +15,18 @@ use std::time::Duration;
 
 /// How long a consumer of the former kind outlives its reader's subscription. That covers two of
 /// the reader's longest waits between requests.
-const OUTDATED_THRESHOLD: Duration = Duration::from_secs(300);
+pub(crate) const OUTDATED_THRESHOLD: Duration = Duration::from_secs(300);
 
 impl Consumer {
     /// Whether this direct consumer only holds messages for the durable that will replace it.
     pub(super) fn awaits_durable(&self) -> bool {
         self.retention != RetentionPolicy::Limits && self.config().is_source_direct()
+    }
+
+    /// The name of the durable for which this direct consumer holds messages, if it does.
+    pub(crate) fn awaited_durable(&self) -> Option<&str> {
+        let (durable, _) = self.name().rsplit_once('-')?;
+        self.awaits_durable().then_some(durable)
     }
 
     /// Whether this is a direct consumer whose reader has moved on to the `durable`.

@@ -267,6 +267,13 @@ impl ConsumerSet {
         self.volatile_durables.iter().filter_map(|id| self.get(*id)).map(|entry| &entry.consumer)
     }
 
+    /// The names of the durables that mirrors and sources have yet to ask for, after a change of
+    /// retention.
+    pub(crate) fn awaited_durables(&self) -> impl Iterator<Item = &str> {
+        let direct = self.direct.intersection(&self.sourcing);
+        direct.filter_map(|id| self.get(*id)?.consumer.awaited_durable())
+    }
+
     /// Whether a mirror or source has a consumer that may share the jobs of a worker.
     pub(crate) fn has_sourcing(&self) -> bool {
         !self.sourcing.is_empty()

@@ -25,10 +25,12 @@ pub(super) struct Interest {
     is_partial: bool,
     /// A consumer exists and does not run, so nobody knows which messages it needs.
     has_offline_consumer: bool,
+    /// A start has lost the direct consumer that held the messages of a mirror or source.
+    awaits_source: bool,
 }
 
 impl Interest {
-    pub(super) fn has_interest(&self, subject: &[u8]) -> bool {
+    fn has_interest(&self, subject: &[u8]) -> bool {
         self.is_partial || self.has_offline_consumer || self.filters.has_interest(subject)
     }
 
@@ -77,7 +79,9 @@ impl Stream {
 
     /// Whether this is an interest stream, and none of its consumers takes the subject.
     pub(super) fn lacks_interest(&self, subject: &[u8]) -> bool {
-        self.config.retention == RetentionPolicy::Interest && !self.interest.has_interest(subject)
+        self.config.retention == RetentionPolicy::Interest
+            && !self.interest.has_interest(subject)
+            && !self.keeps_all()
     }
 
     /// Refuses a schedule that an interest stream would drop, and that would therefore never fire.
@@ -112,9 +116,18 @@ impl Stream {
         self.interest.has_offline_consumer = has_offline_consumer;
     }
 
-    /// Whether this is an interest stream that must keep every message for an offline consumer.
+    /// Records whether a mirror or source is without its consumer since the start.
+    pub(crate) fn set_awaits_source(&mut self, awaits_source: bool) {
+        self.interest.awaits_source = awaits_source;
+    }
+
+    /// Whether this is an interest stream that must keep every message for a consumer that is
+    /// offline or awaited.
     pub(crate) fn keeps_all(&self) -> bool {
-        self.config.retention == RetentionPolicy::Interest && self.interest.has_offline_consumer
+        // After a scale-up, the other replicas would not know of the source.
+        let awaits_source = self.interest.awaits_source && !self.is_replicated();
+        self.config.retention == RetentionPolicy::Interest
+            && (self.interest.has_offline_consumer || awaits_source)
     }
 
     /// Records that all filters were added since [`Stream::restart_interest`].

@@ -9,7 +9,6 @@ use super::publish_headers::{PublishHeaders, given};
 use super::rules;
 use super::{BatchMember, StorePosition, batch_id};
 use crate::api::error::{ApiError, ErrorKind};
-use crate::config::RetentionPolicy;
 use crate::headers;
 use crate::quote::quote;
 use crate::util::time::Timestamp;
@@ -137,8 +136,7 @@ impl Stream {
         if self.context.resources.server_exhausted(self.config.storage) {
             return Err(ErrorKind::InsufficientResources.into());
         }
-        Ok(self.config.retention == RetentionPolicy::Interest
-            && !self.interest.has_interest(&proposal.subject))
+        Ok(self.lacks_interest(&proposal.subject))
     }
 
     /// The trace's text for a failed check. Mismatches show both the expected and the actual value.

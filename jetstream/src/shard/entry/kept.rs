@@ -12,6 +12,7 @@
 use super::retention::Release;
 use super::store_jobs::{Cost, Moment, StoreHandle};
 use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy, StorageType};
+use crate::consumer::OUTDATED_THRESHOLD;
 use crate::disk::{DiskJob, Durability, SharedDisk};
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::store_queue::Phase;
@@ -40,6 +41,9 @@ struct Record {
     has_volatile: bool,
     #[serde(default)]
     durables: Vec<Durable>,
+    /// The durables that mirrors and sources have yet to ask for, after a change to `interest`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    sources: Vec<String>,
     /// The last sequence at a clean stop. If the stream ends elsewhere, another server has had it.
     stopped_at: Option<StreamSequence>,
 }
@@ -80,6 +84,9 @@ pub(crate) struct KeptMessages {
     pub(crate) through: StreamSequence,
     /// The durables that a start has lost, by ascending [`Durable::through`].
     absent: Vec<Durable>,
+    /// The [`Record::sources`] whose direct consumers a start has lost. The stream keeps all messages
+    /// for them, also new ones.
+    absent_sources: Vec<String>,
     started_at: Timestamp,
     stored: Option<Box<Record>>,
     /// The last change of the file has failed.
@@ -156,6 +163,12 @@ pub(super) fn recover(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     if let Some(record) = stored.as_ref().filter(|_| cx.settings.clustered.is_none()) {
         await_durables(entry, &record.durables, cx);
     }
+    if let Some(record) = stored.as_ref().filter(|_| entry.is_starting()) {
+        let sources = record.sources.iter().take(MAX_DURABLES).cloned();
+        entry.sync.kept.absent_sources = sources.collect();
+        entry.sync.kept.started_at = cx.now;
+        await_sources(entry, cx);
+    }
     entry.sync.kept.stored = stored.map(Box::new);
     check(entry, cx);
 }
@@ -205,6 +218,25 @@ fn expire_durables(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     }
 }
 
+/// Has the stream keep all messages until the absent sources have their durables, or for as long as
+/// their direct consumers would have waited.
+fn await_sources(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
+    let until = entry.sync.kept.started_at.saturating_add(OUTDATED_THRESHOLD);
+    let consumers = &entry.consumers;
+    let absent = &mut entry.sync.kept.absent_sources;
+    absent.retain(|name| cx.now < until && consumers.id_of(name).is_none());
+    let waits = !absent.is_empty();
+
+    let kept_all = entry.stream.keeps_all();
+    entry.stream.set_awaits_source(waits);
+    if waits {
+        cx.commits.sync_later(entry.id, &mut entry.sync, until);
+    } else if kept_all && !entry.stream.keeps_all() {
+        let release = Release::acked(StreamSequence::ZERO, entry.stream.last_sequence());
+        entry.queue.push_release(release, cx.backlog, cx.ready);
+    }
+}
+
 /// Returns the change that must succeed before a consumer is created, if a start would otherwise
 /// remove its messages. One that only looks at the stream must work on a read-only disk too.
 pub(crate) fn before_consumer(
@@ -225,6 +257,7 @@ pub(crate) fn before_consumer(
 pub(super) fn consumer_added(entry: &mut StreamEntry, name: &str, cx: &mut ShardContext<'_>) {
     let awaited = entry.sync.kept.awaited_through();
     entry.sync.kept.absent.retain(|durable| durable.name != name);
+    await_sources(entry, cx);
     check(entry, cx);
     if entry.sync.kept.awaited_through() < awaited {
         let last = awaited.min(entry.consumers.furthest_position());
@@ -245,9 +278,11 @@ pub(super) fn check(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
 
 /// Ends the wait for expired durables, and repeats a write that has failed.
 pub(crate) fn tick(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
-    let has_timer = entry.sync.kept.has_failed || !entry.sync.kept.absent.is_empty();
+    let kept = &entry.sync.kept;
+    let has_timer = kept.has_failed || !kept.absent.is_empty() || !kept.absent_sources.is_empty();
     if has_timer && entry.queue.phase() == Phase::Running {
         expire_durables(entry, cx);
+        await_sources(entry, cx);
         check(entry, cx);
     }
 }
@@ -346,10 +381,13 @@ fn wanted(entry: &StreamEntry, cx: &ShardContext<'_>) -> Option<Record> {
     });
     // A cluster creates its consumers again.
     let max_durables = if cx.settings.clustered.is_none() { MAX_DURABLES } else { 0 };
+    let awaited = consumers.awaited_durables().map(str::to_owned);
+    let sources = sync.kept.absent_sources.iter().cloned().chain(awaited);
     Some(Record {
         through: if keeps_any { sync.kept.through } else { StreamSequence::ZERO },
         has_volatile: consumers.has_volatile(),
         durables: absent.cloned().chain(present).take(max_durables).collect(),
+        sources: sources.take(MAX_DURABLES).collect(),
         stopped_at: None,
     })
 }

@@ -132,14 +132,43 @@ fn a_change_to_interest_keeps_what_a_full_copy_has_refused() {
 
 #[test]
 fn a_change_to_interest_waits_five_minutes_for_a_source_that_has_just_left() {
-    let mut server = with_origin("limits");
-    ask_and_leave(&mut server);
-    server.publish("o.a", "");
-    server.change("O", &json!({"retention": "interest"}));
-    server.seconds(290);
-    assert_eq!(server.messages("O"), 1);
-    server.seconds(20);
-    assert_eq!(server.messages("O"), 0);
+    for restarts in [false, true] {
+        let mut server = with_origin("limits");
+        ask_and_leave(&mut server);
+        server.publish("o.a", "");
+        server.change("O", &json!({"retention": "interest"}));
+        if restarts {
+            server.restart();
+        }
+        server.seconds(290);
+        assert_eq!(server.messages("O"), 1, "{restarts}");
+        server.seconds(20);
+        assert_eq!(server.messages("O"), 0, "{restarts}");
+    }
+}
+
+/// Only the direct consumer held the messages, and it is in memory.
+#[test]
+fn a_copy_misses_nothing_if_its_origin_restarts_right_after_a_change_to_interest() {
+    for copy in copies() {
+        for crashes in [false, true] {
+            let mut server = with_origin("limits");
+            server.stream(copy.clone());
+            server.seconds(3);
+            server.change("O", &json!({"retention": "interest"}));
+            server.publish("o.a", "");
+            for _ in 0..2 {
+                if crashes {
+                    server.crash();
+                } else {
+                    server.restart();
+                }
+                server.publish("o.a", "");
+            }
+            server.seconds(6);
+            assert_eq!((server.messages("T"), server.messages("O")), (3, 0), "{copy} {crashes}");
+        }
+    }
 }
 
 /// An origin's name that occurs twice renames the consumer, which was deleted with its backlog.
