@@ -4,12 +4,14 @@
 //! Invariant: a stream remembers at most one incident of each kind, and none for ever.
 
 use super::Stream;
+use super::sourcing::names::short_hash;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::StreamConfig;
 use crate::problem::{Finding, Kind};
 use crate::store::error::StoreError;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// How long a refusal counts if no other message is published.
@@ -37,6 +39,20 @@ struct Incident {
     refused_after: Option<StreamSequence>,
     /// When it was first reported. Each incident is reported at least once.
     reported: Option<Timestamp>,
+}
+
+/// A loss, in the form that outlasts a restart.
+#[derive(Serialize, Deserialize)]
+struct SavedLoss {
+    cause: String,
+    time: Timestamp,
+    /// The [`acceptance`] at that time, which is that of an earlier loss.
+    accepted: Option<String>,
+}
+
+/// The value of [`LOSS_ACCEPTED`]. It is hashed, because a [`SavedLoss`] is not encrypted.
+fn acceptance(config: &StreamConfig) -> Option<String> {
+    config.metadata.get(LOSS_ACCEPTED).map(short_hash)
 }
 
 impl Incidents {
@@ -132,6 +148,28 @@ impl Stream {
     /// Records a loss or a difference, which [`Stream::findings`] then reports for some days.
     pub fn record_damage(&mut self, kind: Kind, cause: String) {
         self.incidents.insert(Finding::new(kind, cause), DAMAGE_KEPT, None);
+    }
+
+    /// Encodes a loss that has just happened, for [`Stream::recall_loss`].
+    pub fn encode_loss(&self, cause: &str, now: Timestamp) -> Vec<u8> {
+        let loss =
+            SavedLoss { cause: cause.to_owned(), time: now, accepted: acceptance(&self.config) };
+        serde_json::json!(loss).to_string().into_bytes()
+    }
+
+    /// Reports the loss of an earlier run for the rest of its time, unless it was accepted since.
+    ///
+    /// # Errors
+    /// `saved` is damaged.
+    pub fn recall_loss(&mut self, kind: Kind, saved: &[u8], now: Timestamp) -> std::io::Result<()> {
+        let loss: SavedLoss = serde_json::from_slice(saved)?;
+        let accepted = acceptance(&self.config);
+        let is_accepted = accepted.is_some() && accepted != loss.accepted;
+        let left = DAMAGE_KEPT.saturating_sub(now.saturating_since(loss.time));
+        if !is_accepted && !left.is_zero() {
+            self.incidents.insert(Finding::new(kind, loss.cause), left, None);
+        }
+        Ok(())
     }
 
     /// Records what the store cannot read as lost, unless other replicas may have it.

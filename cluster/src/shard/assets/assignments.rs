@@ -18,7 +18,7 @@ use super::orphans::{self, Orphans};
 use super::replies::Reply;
 use super::restore::{Restores, lacks_archive};
 use super::scale_down_marker::ScaleDownMarker;
-use super::{Assets, Files, ready_if};
+use super::{Assets, Files, emptied, ready_if};
 use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
@@ -32,7 +32,6 @@ use crate::shard::replica::pull_requests;
 use crate::shard::replica::reads::{Reads, is_strong};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
-use jetstream::problem;
 use jetstream::shard::{
     AssetId, ConsumerEntry, ConsumerId, Level, ShardEvent, StreamEntry, StreamId, StreamKey,
     Unusable,
@@ -433,7 +432,7 @@ impl Hosting {
                     {
                         let removed = cx.nodes.names(&old.group.peers);
                         let cause = format!("Its messages were only on {removed}.");
-                        cx.record_damage(id, problem::Kind::StreamEmptied, cause);
+                        emptied::record(id, cause, cx);
                     }
                     assets.assignment_hosted(stream, id.into(), reply, cx);
                 }
@@ -517,10 +516,13 @@ impl Hosting {
                     if new.stream.config.storage == StorageType::File {
                         let cause =
                             format!("Its files were missing on {}.", cx.settings.server_name);
-                        cx.record_damage(id, problem::Kind::StreamEmptied, cause);
+                        emptied::record(id, cause, cx);
                     }
                 }
 
+                if !is_new {
+                    emptied::recall(id, cx);
+                }
                 if !is_new && !is_replica {
                     let assigned = cx.meta.assignments().stream(account, new.name());
                     let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();

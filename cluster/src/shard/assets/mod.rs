@@ -7,6 +7,7 @@
 pub(crate) mod assignments;
 pub(crate) mod changes;
 pub(crate) mod consumer_barrier;
+pub(crate) mod emptied;
 pub(crate) mod failures;
 pub(crate) mod held_requests;
 pub(crate) mod leadership;

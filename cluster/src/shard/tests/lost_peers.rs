@@ -225,3 +225,31 @@ fn a_stream_is_reported_as_emptied_only_if_all_its_disks_are_lost() {
         assert_eq!(cluster.content("S").len(), if is_reported { 0 } else { messages });
     }
 }
+
+#[test]
+fn an_emptied_stream_is_reported_across_restarts_until_its_loss_is_accepted() {
+    let is_reported = |cluster: &mut TestCluster| {
+        (0..4).any(|server| cluster.findings(server).contains(&Kind::StreamEmptied))
+    };
+    for count in [1, 3] {
+        let mut cluster = TestCluster::new(4);
+        cluster
+            .add_stream(json!({ "num_replicas": count, "metadata": { "loss_accepted": "old" } }));
+        cluster.fill(0..3);
+        let peers = cluster.peers("S");
+        peers.iter().for_each(|server| cluster.kill(*server, false));
+        peers.iter().for_each(|server| cluster.wipe(*server));
+        peers.iter().for_each(|server| cluster.start(*server));
+        cluster.seconds(30);
+        cluster.converge();
+
+        cluster.restart_all(false);
+        cluster.converge();
+        assert!(is_reported(&mut cluster), "R{count}\n{}", cluster.log());
+
+        cluster.edit("S", json!({ "metadata": { "loss_accepted": "new" } }));
+        cluster.restart_all(false);
+        cluster.converge();
+        assert!(!is_reported(&mut cluster), "R{count}\n{}", cluster.log());
+    }
+}

@@ -69,7 +69,7 @@ pub(crate) fn kept_messages(stream: &Path) -> PathBuf {
 /// Whether a server gives this name to an entry of a stream's directory.
 pub(crate) fn is_entry_of_stream(name: &str) -> bool {
     let files = ["meta.inf", "meta.sum", "meta.key", "last-log", "_test_"];
-    let records = ["sources.db", "lost.db", "restored.db", "reserved.db", "kept.db"];
+    let records = ["sources.db", "lost.db", "restored.db", "reserved.db", "kept.db", "emptied.db"];
     let dirs = ["msgs", "__msgs__", "__new_msgs__", "obs", "obs.bad", "batches"];
     let name = name.trim_end_matches(".tmp");
     files.contains(&name) || records.contains(&name) || dirs.contains(&name)

@@ -23,12 +23,12 @@ use crate::meta::assignment::StreamAssignment;
 use crate::raft::types::{Entry, EntryKind, Index, PeerId, Term};
 use crate::raft::{Raft, State, Time};
 use crate::shard::ClusterContext;
+use crate::shard::assets::emptied;
 use crate::shard::assets::parked_pulls::keeps_pulls;
 use crate::shard::groups::GroupEvent;
 use apply::Progress;
 use bytes::Bytes;
 use jetstream::config::{RetentionPolicy, StorageType};
-use jetstream::problem;
 use jetstream::shard::{GroupId, Level, StreamEntry, StreamId, Target};
 use jetstream::store::age::AgeRule;
 use jetstream::store::limits::Limits;
@@ -285,7 +285,7 @@ impl StreamReplica {
             let cause = format!("Its files were missing on {servers}.");
             let text = format!("JetStream stream {} starts empty. {cause}", self.label());
             cx.out.log(Level::Warn, &text);
-            cx.record_damage(self.stream, problem::Kind::StreamEmptied, cause);
+            emptied::record(self.stream, cause, cx);
         }
     }
 

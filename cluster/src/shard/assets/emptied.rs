@@ -1,0 +1,43 @@
+//! `emptied.db`: the record that a stream has started again without its messages.
+//!
+//! The next start finds sound files, so only this one keeps the problem `stream_emptied` on the
+//! list. It is not synced, because a server that has lost its disk writes one for each stream while
+//! it holds the shard. A Go server ignores it.
+
+use crate::shard::ClusterContext;
+use jetstream::config::StorageType;
+use jetstream::disk::write_new;
+use jetstream::problem::Kind;
+use jetstream::shard::{Level, Shard, StreamId};
+use std::path::PathBuf;
+
+const FILE: &str = "emptied.db";
+
+/// Has a stream report that it was emptied, also after a restart.
+pub(crate) fn record(id: StreamId, cause: String, cx: &mut ClusterContext<'_>) {
+    let saved = cx.engine.stream(id).map(|stream| stream.encode_loss(&cause, cx.now));
+    if let Some((path, saved)) = path_of(id, cx.engine).zip(saved)
+        && let Err(error) = write_new(cx.engine.disk().as_ref(), &path, &saved)
+    {
+        cx.out.log(Level::Warn, &format!("Could not write {}: {error}", path.display()));
+    }
+    cx.record_damage(id, Kind::StreamEmptied, cause);
+}
+
+/// Has a stream that was just opened report what an earlier run has recorded.
+pub(crate) fn recall(id: StreamId, cx: &mut ClusterContext<'_>) {
+    let Some(path) = path_of(id, cx.engine) else { return };
+    let Some(saved) = cx.engine.disk().read_if_exists(&path).transpose() else { return };
+    let now = cx.now;
+    let Some(stream) = cx.engine.replica(id) else { return };
+    let recalled = saved.and_then(|saved| stream.recall_loss(Kind::StreamEmptied, &saved, now));
+    if let Err(error) = recalled {
+        cx.out.log(Level::Warn, &format!("Could not read {}: {error}", path.display()));
+    }
+}
+
+/// The file of a stream; one in memory has none.
+fn path_of(id: StreamId, engine: &Shard) -> Option<PathBuf> {
+    let stream = engine.stream(id).filter(|it| it.config().storage == StorageType::File)?;
+    Some(engine.files().stream_dir(stream.account(), &stream.config().name).join(FILE))
+}
