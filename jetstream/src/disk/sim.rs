@@ -178,6 +178,11 @@ impl Outage {
             }
             return Err(io_error("simulated input/output error"));
         }
+        self.check_allowed(path)
+    }
+
+    /// Fails for a denied path. It counts no call, so it also serves for the second path of one.
+    fn check_allowed(&self, path: &Path) -> io::Result<()> {
         if self.denied.iter().any(|denied| path.starts_with(denied)) {
             return Err(io_error("simulated input/output error"));
         }
@@ -900,6 +905,7 @@ impl Disk for SimDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.outage.access(from)?;
+        state.outage.check_allowed(to)?;
         if !state.names.contains_key(from) {
             state.read_call()?;
             return Err(not_found());
@@ -913,6 +919,7 @@ impl Disk for SimDisk {
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.outage.access(from)?;
+        state.outage.check_allowed(to)?;
         let Some(node @ Node::File(_)) = state.names.get(from).copied() else {
             state.read_call()?;
             return Err(not_found());

@@ -190,6 +190,16 @@ fn the_removal_of_a_directory_does_not_take_the_files_of_its_successor() {
 }
 
 #[test]
+fn a_denied_path_is_no_destination() {
+    let (disk, from) = sim_with_file(1, b"");
+    let to = dir().join("denied");
+    disk.deny(&to);
+    assert!(disk.rename(&from, &to).is_err());
+    assert!(disk.hard_link(&from, &to).is_err());
+    assert_eq!(disk.file_paths(), [from]);
+}
+
+#[test]
 fn subdirectories_include_links_and_hide_no_error() {
     let (disk, _) = sim_with_file(1, b"");
     for (name, is_link) in [(".hidden", false), ("bad", true), ("link", true), ("plain", false)] {

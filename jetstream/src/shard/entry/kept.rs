@@ -496,7 +496,6 @@ mod tests {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", durable("file", false));
-        server.disk().deny(format!("{FILE}.tmp"));
         server.disk().deny(FILE);
         assert!(server.create_consumer("S", durable("memory", true))["error"].is_object());
         server.disk().end_outage();
