@@ -170,27 +170,37 @@ fn repeat_at_start(account: &str, request: &Incoming, cx: &ClusterContext<'_>) -
     (is_info(&call) && (is_recovering || is_old)).then_some(Repeat::UntilAnswered)
 }
 
+/// The fields of a requested consumer's configuration that decide how the request is routed.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RequestedConsumer {
+    name: String,
+    durable_name: Option<String>,
+    ack_policy: Option<String>,
+    direct: bool,
+    sourcing: bool,
+}
+
+impl RequestedConsumer {
+    /// Returns `None` for a malformed body, which the server that serves the request reports.
+    fn of(body: &[u8]) -> Option<RequestedConsumer> {
+        #[derive(Deserialize)]
+        struct Body {
+            config: RequestedConsumer,
+        }
+        serde_json::from_slice::<Body>(body).ok().map(|body| body.config)
+    }
+}
+
 /// Whether the body asks for an ephemeral consumer with a name and without acknowledgements. A
 /// second request finds it, and one that comes after its deletion leaves nothing that lasts.
 fn creates_named_watcher(body: &[u8]) -> bool {
-    #[derive(Deserialize)]
-    struct Body {
-        config: Config,
-    }
-    #[derive(Default, Deserialize)]
-    #[serde(default)]
-    struct Config {
-        name: String,
-        durable_name: String,
-        ack_policy: String,
-        direct: bool,
-    }
-
-    let Ok(Body { config }) = serde_json::from_slice::<Body>(body) else { return false };
-    !config.name.is_empty()
-        && config.durable_name.is_empty()
-        && config.ack_policy == "none"
-        && !config.direct
+    RequestedConsumer::of(body).is_some_and(|config| {
+        !config.name.is_empty()
+            && config.durable_name.as_deref().is_none_or(str::is_empty)
+            && config.ack_policy.as_deref() == Some("none")
+            && !config.direct
+    })
 }
 
 /// Whether the leader of an asset may serve a request that is not repeatable.
@@ -966,26 +976,13 @@ fn account_info(
 /// mirrors and sources do. On an interest stream or work queue they decide which messages stay, so
 /// they are assigned like any other.
 fn creates_direct_consumer(stream: &str, request: &Request<'_>, cx: &ClusterContext<'_>) -> bool {
-    #[derive(Default, Deserialize)]
-    #[serde(default)]
-    struct Body {
-        config: Config,
-    }
-    #[derive(Default, Deserialize)]
-    #[serde(default)]
-    struct Config {
-        name: String,
-        direct: bool,
-        sourcing: bool,
-    }
-
     let body = &request.message.payload;
     // Most consumers are not direct; avoid decoding their requests twice.
     if memchr::memmem::find(body, b"\"direct\"").is_none() {
         return false;
     }
 
-    let Body { config } = serde_json::from_slice(body).unwrap_or_default();
+    let Some(config) = RequestedConsumer::of(body) else { return false };
     let origin = cx.meta.planned().stream(&request.account, stream);
     let has_retention = origin
         .is_some_and(|found| found.assignment.stream.config.retention != RetentionPolicy::Limits);
