@@ -121,10 +121,6 @@ impl FileStore {
         } else {
             self.load_outlines(position)?;
         }
-        if !self.blocks[position].is_cached() {
-            // Damage has had the subjects of all blocks counted, which has evicted this one.
-            self.load_block(position)?;
-        }
 
         let block = &self.blocks[position];
         let subjects = unresolved.reached.len() as u64;

@@ -452,7 +452,14 @@ impl FileStore {
         match damage {
             None => {}
             Some(missing) if missing.sequences.is_empty() => self.plan_mending(index),
-            Some(missing) => on_loss(self, position, missing),
+            Some(missing) => {
+                on_loss(self, position, missing);
+                // Counting the subjects of all blocks may have evicted this one, and a search
+                // would then pass over its sound messages.
+                if self.blocks.get(position).is_some_and(|block| !block.is_loaded()) {
+                    return self.load_block_with(position, on_loss);
+                }
+            }
         }
         self.cache.shrink(&mut self.blocks, position, now);
         Ok(())

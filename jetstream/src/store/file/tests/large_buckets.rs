@@ -128,3 +128,20 @@ fn a_damaged_oldest_value_costs_no_second_one() {
     rig.put("key", "new");
     assert_eq!(rig.sequences(), [1, 3, 4]);
 }
+
+/// The count of all subjects evicted the block, and the search went on with the next one.
+#[test]
+fn a_search_that_meets_damage_finds_the_sound_messages_of_that_block() {
+    for subjects in ["k.a", "k.*"] {
+        let mut rig = bucket(0, |_| {});
+        rig.put("other", "damaged");
+        for _ in 0..2 {
+            rig.put("k.a", "");
+            rig.roll();
+        }
+        rig.store().sync().unwrap();
+        rig.unload();
+        assert!(rig.disk.flip_bit(&rig.file("1.blk"), 30, 0));
+        assert_eq!(oldest(&mut rig, subjects), 2, "{subjects}");
+    }
+}
