@@ -10,12 +10,13 @@
 //! resumable session stores these ids before it sends the packets. Its driver asks
 //! [`Deliveries::take_due_write`] after [`Deliveries::wait`] and [`Deliveries::take_waiting`].
 //!
-//! Invariants: an id belongs to one message at a time, and with QoS 2 until its PUBCOMP on whatever
-//! connection; queued packets are sent in order.
+//! Invariants: an id belongs to one message at a time, with QoS 1 until each copy has its PUBACK,
+//! and with QoS 2 until its PUBCOMP on whatever connection; queued packets are sent in order.
 
 use super::deferred::Deferred;
 use super::held_ids::{AckFloors, HeldIds};
 use super::message::seconds_left;
+use super::owed_pubacks::OwedPubacks;
 use super::packet_ids::PacketIds;
 use super::pending_retained::{MessageId, Tracker};
 use super::pubrel_queue::PubrelQueue;
@@ -79,6 +80,8 @@ struct Sent {
     abandoned: bool,
     /// The packet is still in [`Deferred`].
     is_deferred: bool,
+    /// How often the packet was resent on this connection.
+    repeats: u32,
 }
 
 /// A QoS 2 message between the client's PUBREC and its PUBCOMP.
@@ -193,7 +196,8 @@ pub struct Deliveries {
     /// An id has left `held` since the last write began.
     has_freed: bool,
     deferred: Deferred,
-    /// The ids in `sent`, `releasing` and `held`.
+    owed: OwedPubacks,
+    /// The ids in `sent`, `releasing`, `held` and `owed`.
     used: PacketIds,
     /// The messages in `sent` and `releasing` that have not got their preferred id.
     displaced: BTreeMap<DeliveryId, PacketId>,
@@ -318,11 +322,12 @@ impl Deliveries {
         }
     }
 
-    /// Undoes [`Deliveries::index`], as far as none of `sent`, `releasing` and `held` needs it.
+    /// Undoes [`Deliveries::index`], as far as the id and its message are no longer in use.
     fn unindex(&mut self, id: PacketId, source: Option<DeliveryId>) {
         let sent = self.sent.get(&id).map(|it| it.source);
         let releasing = self.releasing.get(&id).map(|it| it.source);
-        if sent.is_none() && releasing.is_none() && self.held.message_of(id).is_none() {
+        let is_reserved = self.held.message_of(id).is_some() || self.owed.contains(id);
+        if sent.is_none() && releasing.is_none() && !is_reserved {
             self.used.remove(id);
         }
         if ![sent, releasing].contains(&Some(source))
@@ -352,8 +357,11 @@ impl Deliveries {
             for id in ids.into_iter().flatten() {
                 if let Some(sent) = self.sent.get_mut(&id).filter(|it| it.source == Some(source)) {
                     sent.ack = ack.into();
-                    let is_repeated = !self.strict && !sent.is_deferred;
-                    return if is_repeated { Offer::Send(id) } else { Offer::Known };
+                    if self.strict || sent.is_deferred {
+                        return Offer::Known;
+                    }
+                    sent.repeats = sent.repeats.saturating_add(1);
+                    return Offer::Send(id);
                 }
             }
             if let Some(waiting) = self.waiting_acks.get_mut(&source) {
@@ -379,7 +387,8 @@ impl Deliveries {
     }
 
     fn send(&mut self, id: PacketId, source: Option<DeliveryId>, ack: Box<[u8]>) {
-        self.sent.insert(id, Sent { source, ack, abandoned: false, is_deferred: false });
+        self.sent
+            .insert(id, Sent { source, ack, abandoned: false, is_deferred: false, repeats: 0 });
         self.index(id, source);
         self.check_invariants();
     }
@@ -396,7 +405,7 @@ impl Deliveries {
             self.held.insert(message, id);
         }
         self.deferred.push(id, packet);
-        self.sent.insert(id, Sent { source, ack, abandoned: false, is_deferred: true });
+        self.sent.insert(id, Sent { source, ack, abandoned: false, is_deferred: true, repeats: 0 });
         self.index(id, source);
         self.check_invariants();
     }
@@ -585,11 +594,24 @@ impl Deliveries {
         Some(sent)
     }
 
-    /// Handles a PUBACK. Returns the JetStream ack subject, which may be empty, or `None` for an id
-    /// that awaits no PUBACK.
+    /// Handles a PUBACK. Returns the JetStream ack subject, which may be empty, or `None` if it
+    /// ends no delivery.
     pub fn acked(&mut self, id: PacketId) -> Option<Box<[u8]>> {
-        // A packet that was sent twice is acknowledged twice, and its id may have moved on.
-        if self.held.message_of(id).is_some() { None } else { self.ended(id) }
+        if self.owed.settle(id) {
+            self.unindex(id, None);
+            return None;
+        }
+        if self.held.message_of(id).is_some() {
+            return None;
+        }
+
+        let repeats = self.sent.get(&id)?.repeats;
+        if repeats > 0 {
+            for given_up in self.owed.insert(id, repeats) {
+                self.unindex(given_up, None);
+            }
+        }
+        self.ended(id)
     }
 
     /// Ends a delivery without a PUBREL, as when the client refuses it. Returns the JetStream ack
@@ -730,6 +752,7 @@ impl Deliveries {
             assert_eq!(sources.count(), self.waiting_acks.len());
             assert_eq!(self.waiting_bytes.own, waiting);
             assert!(self.sent.keys().all(|id| self.used.next_free(id.get()) != Some(*id)));
+            assert!(self.sent.keys().all(|id| !self.owed.contains(*id)));
             assert!(self.displaced.len() <= self.sent.len() + self.releasing.len());
             let deferred = self.sent.values().filter(|sent| sent.is_deferred);
             assert_eq!(deferred.count(), self.deferred.packets().count());
@@ -742,6 +765,7 @@ impl Deliveries {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connections::mqtt::owed_pubacks::GENERATION;
 
     const FOO: u64 = 100;
     const BAR: u64 = 9_000;
@@ -788,6 +812,37 @@ mod tests {
             first,
             "the next one has another"
         );
+    }
+
+    /// The second PUBACK acknowledged the next message with that id, which the client had not read.
+    #[test]
+    fn an_id_is_in_use_until_each_copy_of_its_packet_is_acknowledged() {
+        let qos = QoS::AtLeastOnce;
+        let mut deliveries = Deliveries::new(1, false);
+        for attempt in 1..=3 {
+            assert_eq!(sent(deliveries.offer(at(FOO, 1), qos, attempt, b"first")), id(102));
+        }
+        assert_eq!(deliveries.acked(id(102)).as_deref(), Some(&b"first"[..]));
+
+        for colliding in [at(FOO + 1, 0), at(FOO - 1, 2)] {
+            let other = sent(deliveries.offer(colliding, qos, 1, b"other"));
+            assert_eq!(deliveries.acked(id(102)), None);
+            assert_eq!(deliveries.acked(other).as_deref(), Some(&b"other"[..]));
+        }
+        assert_eq!(sent(deliveries.offer(at(FOO - 2, 3), qos, 1, b"last")), id(102));
+    }
+
+    #[test]
+    fn a_client_that_acknowledges_only_one_copy_does_not_run_out_of_ids() {
+        let mut deliveries = Deliveries::new(1, false);
+        for sequence in 0..5 * GENERATION as u64 {
+            let source = at(FOO, sequence);
+            for attempt in 1..=2 {
+                let offer = deliveries.offer(source, QoS::AtLeastOnce, attempt, b"ack");
+                assert_eq!(offer, Offer::Send(id(source.first_id())));
+            }
+            assert!(deliveries.acked(id(source.first_id())).is_some());
+        }
     }
 
     #[test]

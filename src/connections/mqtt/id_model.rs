@@ -306,7 +306,9 @@ impl World {
             PUBACK => {
                 let ack = deliveries.acked(id).unwrap_or_default();
                 if let Some(at) = ack.first().filter(|_| !loses_ack) {
-                    self.stored.pending.remove(&usize::from(*at));
+                    let at = usize::from(*at);
+                    assert!(self.messages[at].taken > 0, "seed {}: {at} is unread", self.seed);
+                    self.stored.pending.remove(&at);
                 }
                 self.catch_up();
             }
@@ -383,10 +385,7 @@ fn a_client_that_holds_ids_gets_each_message_exactly_once() {
         assert!((0..1_000).any(|_| world.calm_round()), "seed {seed}: no end");
 
         for (at, message) in world.messages.iter().enumerate() {
-            // In 3.1.1, the PUBACK for a repeated packet looks like that for the next with its id.
-            let is_certain = message.qos == QoS::ExactlyOnce || world.is_v5;
-            let is_lost = is_certain && message.taken == 0 && !message.is_gone;
-            assert!(!is_lost, "seed {seed}: {at} is lost");
+            assert!(message.taken > 0 || message.is_gone, "seed {seed}: {at} is lost");
         }
     }
 }

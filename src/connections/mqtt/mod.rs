@@ -26,6 +26,7 @@ mod id_storage;
 mod input;
 pub(crate) mod message;
 pub mod names;
+mod owed_pubacks;
 mod packet_ids;
 pub mod pending_retained;
 mod publish;
