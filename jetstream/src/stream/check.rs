@@ -5,6 +5,7 @@ use super::counter::Counter;
 use super::decimal::Decimal;
 use super::message::{Inbound, Origin};
 use super::publish_headers::{PublishHeaders, Rollup, expected_sequence, given};
+use super::reach::check_reach;
 use super::rules::{self, Scheduling};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
@@ -103,11 +104,7 @@ impl Stream {
             return Err(ErrorKind::StreamSealed.into());
         }
 
-        if !proposal.header.is_empty()
-            && PublishHeaders::parse(&proposal.header).request_info.is_some()
-        {
-            proposal.header = without_request_info(proposal.header);
-        }
+        self.take_request_info(&mut proposal)?;
         self.check_size(&proposal)?;
 
         let mut increment = None;
@@ -124,6 +121,24 @@ impl Stream {
             return Err(ErrorKind::StreamHeaderExceedsMaximum.into());
         }
         Ok(proposal)
+    }
+
+    /// Removes the header that an import has added, and checks that the message keeps within the
+    /// imported subjects.
+    pub(super) fn take_request_info(&self, proposal: &mut Proposal) -> Result<(), ApiError> {
+        if proposal.header.is_empty() {
+            return Ok(());
+        }
+        let fields = PublishHeaders::parse(&proposal.header);
+        if fields.request_info.is_none() {
+            return Ok(());
+        }
+
+        if !proposal.trusted {
+            check_reach(&fields, &self.config)?;
+        }
+        proposal.header = without_request_info(std::mem::take(&mut proposal.header));
+        Ok(())
     }
 
     fn check_size(&self, proposal: &Proposal) -> Result<(), ApiError> {

@@ -37,6 +37,7 @@ mod incidents;
 mod message;
 mod outbox;
 mod publish_headers;
+mod reach;
 mod removal;
 mod replicated;
 mod republish;
@@ -59,6 +60,7 @@ pub use context::StreamContext;
 pub use dedupe::RemovedId;
 pub use direct_get::{DirectGet, GetRequest, Reading};
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
+pub use reach::Reach;
 pub use removal::{LARGE, PurgedStore};
 pub use replicated::{
     BatchPosition, Change, Demand, NotApplied, QueueLimits, QueueReaders, Repairs, ReplicaStatus,

@@ -19,6 +19,7 @@ use eventloop::Stager;
 use jetstream::consumer::subjects::is_pull;
 use jetstream::headers::RELAYED_TO_SYSTEM;
 use jetstream::reserved::Sender;
+use jetstream::stream::Reach;
 use jetstream::stream::sourcing::names::short_hash;
 use parser::compat::json_write;
 use parser::headers;
@@ -131,7 +132,13 @@ impl Fanout {
             Destination::Internal(endpoint) => {
                 // A stream keeps the header for its deliveries.
                 confine_trace(self.tracer.is_some(), &message, share, |message, share| {
-                    self.serve_internal(stager, endpoint, parent, origin, message, share)
+                    let Some(owned) = with_stream_imports(shadow, message) else {
+                        return self
+                            .serve_internal(stager, endpoint, parent, origin, message, share);
+                    };
+                    let message = owned.instead_of(message);
+                    let mut share = || owned.payload();
+                    self.serve_internal(stager, endpoint, parent, origin, &message, &mut share)
                 })
             }
             Destination::Link(_)
@@ -246,6 +253,11 @@ impl Fanout {
                 // A consumer recognises a client by its inbox, whose name it need not learn.
                 info.reply = short_hash(&String::from_utf8_lossy(message.reply));
             }
+        }
+
+        if let Some(imports) = reached_services(import, &importer, message) {
+            let info = info.get_or_insert_with(|| ClientInfo::in_account(&import.importer_name));
+            info.imports = Some(imports);
         }
 
         let is_stored =
@@ -541,6 +553,44 @@ enum Traced {
     /// It continues with a changed header. `untraced` holds the tracer if the trace ends here, and
     /// `responses` is the subject that other servers send their traces to.
     Goes { owned: OwnedMessage, untraced: Option<Box<Tracer>>, responses: Option<Vec<u8>> },
+}
+
+/// The subjects of the exporter that a request's headers may act on, if they have a [`Reach`].
+fn reached_services(
+    import: &ServiceImport,
+    importer: &Account,
+    message: &Message<'_>,
+) -> Option<Vec<String>> {
+    if import.automatic || importer.id == import.exporter.id {
+        return None;
+    }
+    let reach = Reach::of(message.header())?;
+
+    let all = importer.service_imports();
+    let subjects = all.iter().filter_map(|other| match &other.to {
+        Destination::Service(other) if other.exporter.id == import.exporter.id => {
+            Some(other.to.as_slice())
+        }
+        _ => None,
+    });
+    Some(reach.select(std::iter::once(import.to.as_slice()).chain(subjects)))
+}
+
+/// Returns a message for a stream of the importer with the subjects that its headers may act on, if
+/// they have a [`Reach`].
+fn with_stream_imports(shadow: &Shadow, message: &Message<'_>) -> Option<OwnedMessage> {
+    let exporter = &shadow.import.exporter;
+    if !shadow.parent.is_of_stream() || shadow.importer.id == exporter.id {
+        return None;
+    }
+    let reach = Reach::of(message.header())?;
+
+    let all = shadow.importer.stream_imports();
+    let others = all.iter().filter(|other| other.exporter.id == exporter.id);
+    let subjects = std::iter::once(&shadow.import).chain(others).map(|it| it.to.as_slice());
+    let mut info = ClientInfo::in_account(&exporter.name);
+    info.imports = Some(reach.select(subjects));
+    Some(with_info(message, &info, false))
 }
 
 /// Returns the request with a `Nats-Request-Info` header.

@@ -51,6 +51,10 @@ pub struct ClientInfo {
     /// request.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reply: String,
+    /// The imported subjects, for a message whose headers [reach](jetstream::stream::Reach) beyond
+    /// its own subject.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub imports: Option<Vec<String>>,
 }
 
 impl ClientInfo {

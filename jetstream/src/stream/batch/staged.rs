@@ -6,7 +6,7 @@ use crate::headers;
 use crate::store::error::StoreError;
 use crate::store::limits::limit;
 use crate::stream::Stream;
-use crate::stream::check::{Proposal, Refusal, is_no_schedule, unreadable, without_request_info};
+use crate::stream::check::{Proposal, Refusal, is_no_schedule, unreadable};
 use crate::stream::counter::Counter;
 use crate::stream::publish_headers::{PublishHeaders, Rollup, expected_sequence, given};
 use crate::stream::rules::{self, Scheduling};
@@ -62,8 +62,8 @@ impl Stream {
         now: Timestamp,
     ) -> Result<Proposal, Refusal> {
         self.check_record(&proposal)?;
-        let header = without_request_info(proposal.header.clone());
-        proposal.header = header.clone();
+        self.take_request_info(&mut proposal)?;
+        let header = proposal.header.clone();
         let fields = PublishHeaders::parse(&header);
         if header.len() > rules::MAX_HEADER_LEN {
             return Err(ErrorKind::StreamHeaderExceedsMaximum.into());

@@ -3,6 +3,7 @@
 mod direct_get;
 mod durable;
 mod publish;
+mod reach;
 mod removal;
 mod retention;
 mod rollup;

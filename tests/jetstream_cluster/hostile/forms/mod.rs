@@ -113,6 +113,46 @@ fn deliver_to_those_who_ask(servers: &Servers) {
     subscriber.ack(&delivery);
 }
 
+#[test]
+fn headers_act_only_on_the_subjects_that_an_account_shares() {
+    let mut servers = Servers::start();
+    let mut victim = servers.cluster.client_as(0, "v");
+    let mut config = json!({ "name": "IN", "subjects": ["in.*", "shared.A", "pushed.c"] });
+    config["allow_rollup_hdrs"] = true.into();
+    config["allow_msg_schedules"] = true.into();
+    victim.create_stream(on_server(0, config));
+    victim.publish("in.B", SECRET);
+    servers.cluster.wait_for_interest(0, "V", "in.*");
+    servers.cluster.wait_for_interest(0, "A", "shared.A");
+
+    let schedule = "Nats-Schedule: @every 1h\r\nNats-Schedule-Target:";
+    // The fields, and the error code through a service import and through a stream import.
+    let table = [
+        ("Nats-Rollup: sub".to_owned(), [0, 0]),
+        ("Nats-Rollup: all".to_owned(), [10111, 10111]),
+        (format!("{schedule} in.B"), [10190, 10190]),
+        (format!("{schedule} pushed.c"), [0, 10190]),
+        (format!("{schedule} pushed.c\r\nNats-Schedule-Source: in.B"), [10203, 10190]),
+        ("Nats-Schedule-Next: purge\r\nNats-Scheduler: in.C".to_owned(), [10212, 10212]),
+    ];
+    let forged = r#"Nats-Request-Info: {"imports":[">"]}"#;
+    let mut receipts = servers.watch("A", &["receipts.>"]);
+    for entry in ENTRIES {
+        let mut tenant = servers.login(entry, "a");
+        for (fields, codes) in &table {
+            let header = format!("NATS/1.0\r\n{forged}\r\n{fields}\r\n\r\n");
+            for (to, code) in ["in.A", "shared.A"].into_iter().zip(*codes) {
+                tenant.publish(to, "receipts.1", &header, b"");
+                let ack = receipts.next_message().json();
+                let finding = format!("{fields:?} to {to} via {entry}: {ack}");
+                servers.expect(error_code(&ack) == code, finding);
+            }
+        }
+    }
+    victim.api_ok("STREAM.MSG.GET.IN", json!({ "seq": 1 }));
+    servers.assert_no_findings();
+}
+
 /// The entry that deletes a message of the stream `R`. With a reply subject, it is a request of `V`.
 fn deletion(sequence: usize, reply: &str) -> String {
     let (client, subject) = (json!({ "acc": "V" }), "$JS.API.STREAM.MSG.DELETE.forged");
