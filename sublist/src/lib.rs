@@ -41,6 +41,7 @@ mod interest;
 mod list;
 mod literals;
 mod notify;
+pub mod permission_list;
 mod stats;
 pub mod steps;
 pub mod stree;

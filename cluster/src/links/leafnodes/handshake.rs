@@ -66,7 +66,7 @@ pub fn check_permissions(permissions: [Option<&SubjectLists>; 2]) -> Result<(), 
 }
 
 fn check_list(texts: &[String]) -> Result<(), Refusal> {
-    super::list::check(texts).map_err(|excess| {
+    sublist::permission_list::check(texts).map_err(|excess| {
         refusal(format!("leafnode permissions have {excess}"), Reason::ProtocolViolation)
     })
 }

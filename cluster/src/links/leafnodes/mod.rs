@@ -11,7 +11,6 @@
 
 pub mod handshake;
 pub mod interest;
-mod list;
 pub mod remotes;
 pub mod rules;
 

@@ -4,10 +4,10 @@
 //! subscribe permissions to its interest. Both sides know these rules, and the connecting side adds
 //! its own.
 
-use super::list::{Entry, List, MAX_STEPS};
 use crate::links::gateways::replies::routed_reply;
 use parser::compat::json_read::SubjectLists;
 use std::sync::Arc;
+use sublist::permission_list::{Entry, List, MAX_STEPS};
 use sublist::subject::{Tokenized, is_subset_match, subject_has_wildcard};
 
 /// The subjects of JetStream, KV and the object store. Each side has its own.

@@ -1,12 +1,12 @@
-//! One allow or deny list of a leafnode connection.
+//! One allow or deny list of a user or a leafnode connection.
 //!
 //! A tenant writes these lists, in a JWT or a CONNECT, and chooses the subjects too. So a long list
 //! is indexed, [`check`] bounds what an index cannot, and searches count their [`steps`].
 
+use crate::gsl::{GenericSublist, Patterns};
+use crate::steps;
+use crate::subject::{is_valid_subject, match_literal, num_tokens, subjects_overlap};
 use std::sync::Arc;
-use sublist::gsl::{GenericSublist, Patterns};
-use sublist::steps;
-use sublist::subject::{is_valid_subject, match_literal, num_tokens, subjects_overlap};
 
 /// Up to this many entries are searched without an index, which is faster. Nearly every connection
 /// has a few, for JetStream and MQTT.
@@ -15,7 +15,7 @@ const MAX_SCANNED: usize = 16;
 const BYTES_PER_STEP: usize = 16;
 
 /// The most [`Patterns::steps`] of a list. It allows every placement of `*` in nine tokens.
-pub(super) const MAX_STEPS: usize = 1_024;
+pub const MAX_STEPS: usize = 1_024;
 /// The most tokens of a list. Each can take a node of the index.
 const MAX_TOKENS: usize = 128 * 1_024;
 /// The most bytes of a list's queue names, which are compared one by one.
@@ -25,14 +25,16 @@ const QUEUE_OVERHEAD_BYTES: usize = 8;
 
 /// A subject, perhaps with a queue group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Entry {
-    pub(super) subject: Box<[u8]>,
+pub struct Entry {
+    /// The subject, which may have wildcards.
+    pub subject: Box<[u8]>,
     /// The entry is only about the queue groups that match this name, which may have wildcards.
-    pub(super) queue: Option<Arc<[u8]>>,
+    pub queue: Option<Arc<[u8]>>,
 }
 
 impl Entry {
-    pub(super) fn new(text: &str) -> Entry {
+    /// Reads `subject` or `subject queue`.
+    pub fn new(text: &str) -> Entry {
         let mut parts = text.split_ascii_whitespace().map(str::as_bytes);
         let subject = parts.next().unwrap_or_default().into();
         Entry { subject, queue: parts.next().map(Into::into) }
@@ -41,14 +43,15 @@ impl Entry {
 
 /// Distinct entries with valid subjects. A clone shares them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct List {
+pub struct List {
     entries: Arc<[Entry]>,
     /// The positions of the entries by subject, if there are more than [`MAX_SCANNED`].
     index: Option<Arc<GenericSublist<usize>>>,
 }
 
 impl List {
-    pub(super) fn new(texts: &[String]) -> List {
+    /// Reads entries as [`Entry::new`] does.
+    pub fn new(texts: &[String]) -> List {
         List::of(texts.iter().map(|text| Entry::new(text)))
     }
 
@@ -70,13 +73,13 @@ impl List {
     }
 
     /// Returns the list with further entries.
-    pub(super) fn with<'a>(&self, texts: impl IntoIterator<Item = &'a str>) -> List {
+    pub fn with<'a>(&self, texts: impl IntoIterator<Item = &'a str>) -> List {
         List::of(self.entries.iter().cloned().chain(texts.into_iter().map(Entry::new)))
     }
 
     /// Returns the entries that no entry with a queue group matches. It is empty if the list names
     /// no queue group at all.
-    pub(super) fn beyond_groups(&self) -> List {
+    pub fn beyond_groups(&self) -> List {
         let grouped = self.entries.iter().filter(|entry| entry.queue.is_some());
         let grouped =
             List::of(grouped.map(|it| Entry { subject: it.subject.clone(), queue: None }));
@@ -86,13 +89,14 @@ impl List {
         List::of(self.entries.iter().filter(|entry| !grouped.has_plain(&entry.subject)).cloned())
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    /// Whether the list has no valid entry.
+    pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
     /// Calls `visit` for each entry that matches `subject`, whose wildcards are ordinary tokens.
     #[inline]
-    pub(super) fn matching(&self, subject: &[u8], mut visit: impl FnMut(&Entry)) {
+    pub fn matching(&self, subject: &[u8], mut visit: impl FnMut(&Entry)) {
         let reading = 1 + subject.len() / BYTES_PER_STEP;
         if let Some(index) = &self.index {
             let visited = index.match_counting(subject, |position| {
@@ -117,7 +121,7 @@ impl List {
 
     /// Whether a [matching](List::matching) entry `counts`.
     #[inline]
-    pub(super) fn any_match(&self, subject: &[u8], counts: impl Fn(&Entry) -> bool) -> bool {
+    pub fn any_match(&self, subject: &[u8], counts: impl Fn(&Entry) -> bool) -> bool {
         let mut is_found = false;
         self.matching(subject, |entry| is_found = is_found || counts(entry));
         is_found
@@ -125,14 +129,14 @@ impl List {
 
     /// Whether an entry without a queue group matches `subject`.
     #[inline]
-    pub(super) fn has_plain(&self, subject: &[u8]) -> bool {
+    pub fn has_plain(&self, subject: &[u8]) -> bool {
         self.any_match(subject, |entry| entry.queue.is_none())
     }
 
     /// Appends the queue names of the entries that match `subject`. Returns whether an entry without
     /// one matches.
     #[inline]
-    pub(super) fn collect_queues(&self, subject: &[u8], names: &mut Vec<Arc<[u8]>>) -> bool {
+    pub fn collect_queues(&self, subject: &[u8], names: &mut Vec<Arc<[u8]>>) -> bool {
         let mut has_plain = false;
         self.matching(subject, |entry| match &entry.queue {
             Some(name) => {
@@ -145,7 +149,7 @@ impl List {
     }
 
     /// Whether an entry that overlaps `filter` `counts`, or `max_steps` are too few to rule it out.
-    pub(super) fn may_overlap(
+    pub fn may_overlap(
         &self,
         filter: &[u8],
         max_steps: usize,
@@ -167,7 +171,7 @@ impl List {
 
 /// Checks that the index of a list is of bounded size, and each search in it of bounded time. The
 /// error says what the list has too much of.
-pub(super) fn check(texts: &[String]) -> Result<(), &'static str> {
+pub fn check(texts: &[String]) -> Result<(), &'static str> {
     let entries: Vec<Entry> = texts.iter().map(|text| Entry::new(text)).collect();
     let subjects = entries.iter().map(|entry| &*entry.subject);
     let queues = entries.iter().filter_map(|entry| entry.queue.as_deref());
