@@ -13,6 +13,8 @@ use std::sync::Arc;
 const MAX_SCANNED: usize = 16;
 /// Comparing so many bytes counts as one step.
 const BYTES_PER_STEP: usize = 16;
+/// In a search for overlaps, a subject counts once more for each so many bytes.
+const LONG_SUBJECT_BYTES: usize = 256;
 
 /// The most [`Patterns::steps`] of a list. It allows every placement of `*` in nine tokens.
 pub const MAX_STEPS: usize = 1_024;
@@ -155,16 +157,18 @@ impl List {
         max_steps: usize,
         counts: impl Fn(&Entry) -> bool,
     ) -> bool {
+        let weight = 1 + filter.len() / LONG_SUBJECT_BYTES;
         let Some(index) = &self.index else {
-            return self
-                .entries
-                .iter()
-                .any(|it| subjects_overlap(filter, &it.subject) && counts(it));
+            return self.entries.iter().any(|it| {
+                steps::add(weight + it.subject.len() / LONG_SUBJECT_BYTES);
+                subjects_overlap(filter, &it.subject) && counts(it)
+            });
         };
-        let mut left = max_steps;
+        let max_nodes = max_steps / weight;
+        let mut left = max_nodes;
         let goes_on = |position: &usize| !self.entries.get(*position).is_some_and(&counts);
         let has_none = index.overlapping_within(filter, &mut left, goes_on);
-        steps::add(max_steps - left);
+        steps::add((max_nodes - left) * weight);
         has_none != Some(true)
     }
 }
@@ -173,6 +177,11 @@ impl List {
 /// error says what the list has too much of.
 pub fn check(texts: &[String]) -> Result<(), &'static str> {
     let entries: Vec<Entry> = texts.iter().map(|text| Entry::new(text)).collect();
+    check_entries(&entries)
+}
+
+/// Like [`check`], for a caller that has read the entries itself.
+pub fn check_entries(entries: &[Entry]) -> Result<(), &'static str> {
     let subjects = entries.iter().map(|entry| &*entry.subject);
     let queues = entries.iter().filter_map(|entry| entry.queue.as_deref());
 

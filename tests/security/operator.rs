@@ -363,6 +363,26 @@ fn default_permissions_are_for_users_without_any_and_follow_the_account() {
     assert_eq!(special.sync(), ["-ERR 'Permissions Violation for Publish to \"y\"'"]);
 }
 
+#[test]
+fn default_permissions_beyond_the_limits_refuse_only_their_own_users() {
+    let realm = Realm::new();
+    let mut a = Tenant::new("A");
+    let server = realm.server(&[&a]);
+    let mut plain = a.user().accepted(&server);
+
+    let mixed = |n: usize| format!("{n:010b}z").replace('0', "a.").replace('1', "*.");
+    a.claims.account.default_permissions.publish.deny = Some((0..1_024).map(mixed).collect());
+    realm.admin(&server).push(&realm, &a);
+    while plain.try_line().is_some() {}
+    a.user().refused(&server);
+    server.wait_for_log("User permissions have wildcards in too many different places");
+
+    let own = |claims: &mut UserClaims| {
+        claims.user.permissions.publish.deny = Some(vec!["y".to_owned()]);
+    };
+    a.user_with(own).accepted(&server);
+}
+
 fn stream(of: &Tenant, subject: &str) -> Import {
     Import {
         account: of.id(),

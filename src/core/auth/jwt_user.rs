@@ -168,7 +168,8 @@ pub(crate) fn decide(
         });
     }
 
-    let user = user_of(claims, account, &trust, scope, now, range);
+    let user = user_of(claims, account, &trust, scope, now, range)
+        .map_err(|text| Denial { error: Some(text), ..Denial::plain() })?;
     Ok(Decision::Granted(Some(Arc::new(user))))
 }
 
@@ -228,6 +229,7 @@ pub(crate) fn connection_types(claims: &UserClaims) -> (ConnectionTypes, Vec<Str
     (types, unknown)
 }
 
+/// Creates the user of verified claims. Fails if its permissions exceed a limit.
 pub(crate) fn user_of(
     claims: UserClaims,
     account: Arc<Account>,
@@ -235,13 +237,16 @@ pub(crate) fn user_of(
     scope: Option<Scope>,
     now: i64,
     range: Option<Duration>,
-) -> User {
+) -> Result<User, String> {
     let configured = permissions(&claims.user.permissions);
     let default_permissions = configured.is_none();
     let permissions = match configured {
-        Some(configured) => Some(Arc::new(Permissions::compile(&configured).0)),
+        Some(configured) => Some(Arc::new(Permissions::of_claims(&configured))),
         None => trust.default_permissions.clone(),
     };
+    if let Some(excess) = permissions.as_deref().and_then(Permissions::excess) {
+        return Err(format!("User permissions have {excess}"));
+    }
 
     let expires = (claims.base.expires != 0).then(|| {
         let seconds = claims.base.expires.saturating_sub(now);
@@ -271,7 +276,7 @@ pub(crate) fn user_of(
     };
 
     let user = User::new(claims.base.subject, account);
-    User { permissions, connection_types, proxy_required, token: Some(Box::new(token)), ..user }
+    Ok(User { permissions, connection_types, proxy_required, token: Some(Box::new(token)), ..user })
 }
 
 /// Limits are kept in 32 bits.

@@ -17,12 +17,18 @@ use crate::base::config::options::auth::{
     Permissions as Configured, ResponsePermission, SubjectPermission,
 };
 use crate::base::config::text::quote;
+use ::sublist::permission_list::{Entry, List, MAX_STEPS, check_entries};
 use ::sublist::subject::{
-    is_subset_match, is_valid_subject, subject_has_wildcard, subjects_collide, subjects_overlap,
+    is_subset_match, is_valid_subject, subject_has_wildcard, subjects_overlap,
 };
 use ::sublist::{Matches, Sublist};
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::sync::Arc;
+
+/// The [steps](::sublist::steps) after which a filter, or a request with many, counts as denied. Each
+/// wildcard can search a whole deny list.
+pub(super) const MAX_READ_STEPS: usize = 1_000_000;
 
 /// An entry of a list: a subject, for subscriptions perhaps with a queue group.
 struct PermissionEntry {
@@ -91,10 +97,12 @@ pub struct Permissions {
     subscribe_allow: Option<Entries>,
     subscribe_deny: Option<Entries>,
     /// The subjects of `subscribe_deny`, for finding subscriptions that overlap them.
-    denied_subjects: Vec<Box<[u8]>>,
+    denied_subjects: List,
     responses: Option<ResponsePermission>,
     /// The configuration that these permissions were compiled from.
     configured: Configured,
+    /// See [`Permissions::excess`].
+    excess: Option<&'static str>,
 }
 
 /// The subjects that JetStream and what is built on it use.
@@ -131,9 +139,10 @@ impl Permissions {
             publish_deny: None,
             subscribe_allow: None,
             subscribe_deny: None,
-            denied_subjects: Vec::new(),
+            denied_subjects: List::default(),
             responses: configured.responses,
             configured: configured.clone(),
+            excess: None,
         };
         if let Some(publish) = &configured.publish {
             permissions.compile_publish(publish, &mut errors);
@@ -144,10 +153,27 @@ impl Permissions {
         (permissions, errors)
     }
 
+    /// Compiles the permissions of a JWT, which a tenant writes. If a list exceeds a limit, they
+    /// allow nothing and have an [`excess`](Permissions::excess).
+    pub fn of_claims(claimed: &Configured) -> Permissions {
+        let Err(excess) = check_limits(claimed) else { return Permissions::compile(claimed).0 };
+
+        let denied = Some(SubjectPermission { allow: None, deny: vec![">".to_owned()] });
+        let nothing = Configured { publish: denied.clone(), subscribe: denied, responses: None };
+        Permissions { excess: Some(excess), ..Permissions::compile(&nothing).0 }
+    }
+
+    /// What a list of the claims has too much of. Their users are refused.
+    pub fn excess(&self) -> Option<&'static str> {
+        self.excess
+    }
+
     fn compile_publish(&mut self, publish: &SubjectPermission, errors: &mut Vec<String>) {
         if let Some(allow) = &publish.allow {
             let entries = Entries::new();
-            for text in allow {
+            // These entries are not split, so white space is part of their subjects.
+            let mut seen = HashSet::new();
+            for text in allow.iter().filter(|&text| seen.insert(text)) {
                 if insert(&entries, text.as_bytes(), None).is_err() {
                     errors.push(format!("invalid publish subject {}", quote(text)));
                 }
@@ -157,7 +183,7 @@ impl Permissions {
 
         if !publish.deny.is_empty() {
             let entries = Entries::new();
-            for text in &publish.deny {
+            for text in distinct(&publish.deny) {
                 let subject = match split(text) {
                     Ok((subject, queue)) => {
                         if queue.is_some() {
@@ -184,9 +210,9 @@ impl Permissions {
     }
 
     fn compile_subscribe(&mut self, subscribe: &SubjectPermission, errors: &mut Vec<String>) {
-        let mut compile = |texts: &[String], what: &str, subjects: &mut Vec<Box<[u8]>>| {
+        let mut compile = |texts: &[String], what: &str, subjects: &mut Vec<String>| {
             let entries = Entries::new();
-            for text in texts {
+            for text in distinct(texts) {
                 let (subject, queue) = match split(text) {
                     Ok(parts) => parts,
                     Err(error) => {
@@ -198,14 +224,16 @@ impl Permissions {
                     errors.push(format!("invalid subscribe {what} subject {}", quote(text)));
                     continue;
                 }
-                subjects.push(subject.as_bytes().into());
+                subjects.push(subject.to_owned());
             }
             (!texts.is_empty()).then_some(entries)
         };
 
         let allow = subscribe.allow.as_deref().unwrap_or_default();
         self.subscribe_allow = compile(allow, "allow", &mut Vec::new());
-        self.subscribe_deny = compile(&subscribe.deny, "deny", &mut self.denied_subjects);
+        let mut denied = Vec::new();
+        self.subscribe_deny = compile(&subscribe.deny, "deny", &mut denied);
+        self.denied_subjects = List::new(&denied);
     }
 
     /// Whether publishing is restricted at all.
@@ -257,7 +285,7 @@ impl Permissions {
     }
 
     fn overlaps_denied(&self, filter: &[u8]) -> bool {
-        self.denied_subjects.iter().any(|denied| subjects_overlap(denied, filter))
+        self.denied_subjects.may_overlap(filter, MAX_READ_STEPS, |_| true)
     }
 
     /// Whether subscribing is restricted at all.
@@ -271,10 +299,11 @@ impl Permissions {
         self.subscribe_deny.as_ref().is_some_and(|deny| deny.deny(subject, queue))
     }
 
-    /// Whether a subscription that was accepted can still match denied messages.
+    /// Whether a subscription that was accepted can still match denied messages, or it would take
+    /// long to rule that out.
     pub fn reaches_denied(&self, subject: &[u8], has_queue: bool) -> bool {
         (has_queue || subject_has_wildcard(subject))
-            && self.denied_subjects.iter().any(|denied| subjects_collide(denied, subject))
+            && self.denied_subjects.may_overlap(subject, MAX_STEPS, |_| true)
     }
 
     /// The limits for publishing to the reply subjects of received messages.
@@ -298,6 +327,34 @@ fn widest_reading(filter: &[u8]) -> Cow<'_, [u8]> {
         tokens.push(if token.contains(&b'*') { b"*" } else { token });
     }
     Cow::Owned(tokens.join(&b'.'))
+}
+
+/// Checks each list, read as [`Permissions::compile`] reads it. The error says what one has too much
+/// of.
+fn check_limits(claimed: &Configured) -> Result<(), &'static str> {
+    fn entry((subject, queue): (&str, Option<&str>)) -> Entry {
+        Entry { subject: subject.as_bytes().into(), queue: queue.map(|it| it.as_bytes().into()) }
+    }
+    fn entries(texts: &[String]) -> Vec<Entry> {
+        texts.iter().filter_map(|text| split(text).ok()).map(entry).collect()
+    }
+
+    if let Some(publish) = &claimed.publish {
+        let allow = publish.allow.iter().flatten().map(|text| entry((text.as_str(), None)));
+        check_entries(&allow.collect::<Vec<Entry>>())?;
+        check_entries(&entries(&publish.deny))?;
+    }
+    if let Some(subscribe) = &claimed.subscribe {
+        check_entries(&entries(subscribe.allow.as_deref().unwrap_or_default()))?;
+        check_entries(&entries(&subscribe.deny))?;
+    }
+    Ok(())
+}
+
+/// The entries of a list without repetitions, each of which every match would copy.
+fn distinct(texts: &[String]) -> impl Iterator<Item = &String> {
+    let mut seen = HashSet::new();
+    texts.iter().filter(move |&text| seen.insert(text.trim()))
 }
 
 fn insert(entries: &Entries, subject: &[u8], queue: Option<&str>) -> Result<(), ()> {

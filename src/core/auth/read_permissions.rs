@@ -6,7 +6,8 @@
 //! refuses JSON that two servers could read differently: repeated keys, keys that are not in lower
 //! case, and several values in one body.
 
-use super::permissions::Permissions;
+use super::permissions::{MAX_READ_STEPS, Permissions};
+use ::sublist::steps;
 use jetstream::api::decode::decode;
 use jetstream::api::requests::CreateConsumerRequest;
 use jetstream::api::shapes::CREATE_CONSUMER_REQUEST;
@@ -236,12 +237,21 @@ fn check_call(
 }
 
 fn may_read(permissions: &Permissions, subjects: &[String]) -> Result<(), String> {
-    let mut subjects = subjects.iter().map(|s| if s.is_empty() { EVERYTHING } else { s });
-    match subjects.find(|subject| !permissions.may_read(subject.as_bytes())) {
-        None => Ok(()),
-        Some(EVERYTHING) => Err("no right to read all subjects; name those to read".to_owned()),
-        Some(subject) => Err(format!("no right to read {}", shown(subject))),
+    let mut total = 0;
+    for subject in subjects.iter().map(|s| if s.is_empty() { EVERYTHING } else { s }) {
+        if total > MAX_READ_STEPS {
+            return Err("too many subjects to compare with the permissions".to_owned());
+        }
+        let (spent, is_allowed) = steps::of(|| permissions.may_read(subject.as_bytes()));
+        total += spent;
+        if !is_allowed {
+            return Err(match subject {
+                EVERYTHING => "no right to read all subjects; name those to read".to_owned(),
+                _ => format!("no right to read {}", shown(subject)),
+            });
+        }
     }
+    Ok(())
 }
 
 /// The server publishes dead letters for whoever configures the consumer.
@@ -455,6 +465,21 @@ mod tests {
 
     fn request<'a>(subject: &'a str, body: &'a str) -> Published<'a> {
         Published { subject: subject.as_bytes(), body: body.as_bytes(), ..Published::default() }
+    }
+
+    #[test]
+    fn a_request_does_not_search_a_long_deny_list_for_each_of_its_subjects() {
+        let deny = (0..2_000).map(|n| format!("a.{n}.secret")).collect();
+        let subscribe = Some(SubjectPermission { allow: None, deny });
+        let permissions =
+            Permissions::of_claims(&Configured { subscribe, ..Configured::default() });
+        let cheap: Vec<String> = (0..10_000).map(|n| format!("a.{n}.open.*")).collect();
+        let costly: Vec<String> = (0..10_000).map(|n| format!("a.*.{n}")).collect();
+
+        assert_eq!(may_read(&permissions, &cheap), Ok(()));
+        assert_eq!(may_read(&permissions, &costly[..10]), Ok(()));
+        assert!(may_read(&permissions, &costly).is_err_and(|it| it.starts_with("too many")));
+        assert!(!permissions.may_read(b"a.1999.*"));
     }
 
     #[test]

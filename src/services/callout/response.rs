@@ -303,7 +303,7 @@ pub(crate) fn place(
 
     let none = Trust::default();
     let trust = trust.as_deref().unwrap_or(&none);
-    Ok(user_of(claims, account, trust, scope, now.as_second(), range))
+    user_of(claims, account, trust, scope, now.as_second(), range).map_err(Refusal::because)
 }
 
 #[cfg(test)]

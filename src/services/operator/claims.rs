@@ -77,7 +77,7 @@ pub(crate) fn trust(operators: &Operators, claims: &AccountClaims, token: &str) 
         signing_keys,
         revocations: a.revocations.clone(),
         disallow_bearer: a.limits.disallow_bearer,
-        default_permissions: defaults.map(|p| Arc::new(Permissions::compile(&p).0)),
+        default_permissions: defaults.map(|p| Arc::new(Permissions::of_claims(&p))),
         jetstream: jetstream_limits(claims),
         owns_cluster_traffic: a.cluster_traffic == "owner",
         external: a.has_external_authorization().then(|| a.authorization.clone()),

@@ -262,3 +262,28 @@ fn a_leafnode_may_subscribe_to_and_get_what_a_client_may() {
         }
     }
 }
+
+#[test]
+fn claims_with_a_list_beyond_the_limits_allow_nothing() {
+    let mixed = |n: usize| format!("{n:010b}z").replace('0', "a.").replace('1', "*.");
+    let costly: Vec<String> = (0..1_024).map(mixed).collect();
+    let long: Vec<String> = (0..2_000).map(|n| format!("site.{n}.*.>")).collect();
+    for (list, is_refused) in [(costly, true), (long, false)] {
+        let allowing = SubjectPermission { allow: Some(list.clone()), deny: Vec::new() };
+        for lists in [allowing, SubjectPermission { allow: None, deny: list }] {
+            for (publish, subscribe) in [(Some(lists.clone()), None), (None, Some(lists))] {
+                let p = Permissions::of_claims(&Configured { publish, subscribe, responses: None });
+                assert_eq!(p.excess().is_some(), is_refused);
+                assert_eq!(p.may_publish(b"x") || p.may_subscribe(b"x", b""), !is_refused);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_repeated_entry_is_matched_once() {
+    let p = subscribing(&[], &["a.*", "a.*", " a.*", "a.*\t"]);
+    let mut matches = Matches::new();
+    p.subscribe_deny.as_ref().expect("a list").0.match_into(b"a.b", &mut matches);
+    assert_eq!(matches.plain().len(), 1);
+}
