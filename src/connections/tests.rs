@@ -241,6 +241,51 @@ fn a_leafnode_exchanges_interest_and_messages_and_gets_none_of_its_own_back() {
     assert_eq!(rig.ask(leaf, ""), "LMSG a 4\r\ndown\r\n");
 }
 
+/// A service that answered such a message acknowledged a job of the hub.
+#[test]
+fn a_leafnode_names_the_ack_subject_of_a_consumer_here_only_with_permission() {
+    let mut rig = Rig::new(
+        r#"cluster { name: C, port: 1 }
+        leafnodes { port: 2 }
+        authorization { users: [
+          { user: a, password: p }
+          { user: r, password: p, permissions: { publish: ["ok", "$JS.ACK.S.allowed.>"] } }
+        ] }"#,
+    );
+    let shard = rig.internal_client(&Inbox::new());
+    for subject in ["$JS.ACK.S.local.>", "$JS.ACK.S.allowed.>"] {
+        shard.subscribe(subject.as_bytes(), None, 1).expect("subscribes");
+    }
+    for address in ["$JS.ACK.S.routed.", "$JS.ACK.S.extended."] {
+        shard.account().fallbacks.set(address.as_bytes(), Some(shard.fallback(2)));
+    }
+    for (server, names) in [("X", "S.routed"), ("Y", "hub.hash.S"), ("Z", "S.watched")] {
+        rig.route(server, &format!("RS+ $G $JS.ACK.{names}.>\r\n"));
+    }
+
+    let login = |user: &str| format!("CONNECT {{\"user\":\"{user}\",\"pass\":\"p\"}}\r\n");
+    let service = rig.connect(Listener::Client, &(login("a") + "SUB ok 1\r\n"));
+    let leaf = rig.connect(Listener::Leaf, &login("r"));
+    // The peer's own subscription proves nothing.
+    rig.ask(leaf, "LS+ $JS.ACK.S.extended.>\r\nLS+ $JS.ACK.S.local.>\r\n");
+    for (names, arrives) in [
+        ("S.local", false),
+        ("S.routed", false),
+        ("hub.hash.S.routed", false),
+        ("edge.hash.S.routed", true),
+        ("S.allowed", true),
+        ("S.extended", true),
+        ("S.watched", true),
+        ("S.unknown", true),
+    ] {
+        for (prefix, shown) in [("", ""), ("", "@stored"), ("_GR_.aaaaaa.bbbbbb.", "")] {
+            let reply = format!("{prefix}$JS.ACK.{names}.1.1.1.1.0{shown}");
+            rig.ask(leaf, &format!("LMSG ok {reply} 0\r\n\r\n"));
+            assert_eq!(rig.ask(service, "").contains("MSG "), arrives, "{reply}");
+        }
+    }
+}
+
 /// Between the end of JetStream and that of the link, such a pull got no reply.
 #[test]
 fn a_hub_that_stops_ends_the_pulls_that_a_leafnode_still_sends() {

@@ -21,7 +21,7 @@ mod routed_replies;
 mod subjects;
 
 pub use owned::OwnedMessage;
-pub(crate) use subjects::FORBIDDEN_MARK;
+pub(crate) use subjects::{FORBIDDEN_MARK, reaches_consumer_leader};
 pub use subjects::{RoutedSubject, ShownSubject};
 
 use crate::core::account::{Account, TrafficBatch};

@@ -154,6 +154,12 @@ pub fn ack_address(stream: &str, consumer: &str) -> String {
     format!("{ACK_PREFIX}{stream}.{consumer}.")
 }
 
+/// The [`ack_address`] of the consumer that an acknowledgement of version 2 is for.
+pub fn ack_address_of_v2(subject: &[u8]) -> Option<String> {
+    let stream = subject.split(|byte| *byte == b'.').nth(4)?;
+    Some(ack_address(std::str::from_utf8(stream).ok()?, acked_consumer_v2(subject)?))
+}
+
 /// Stands for the [`address`] of every consumer that a server does not know.
 pub const ANY_ADDRESS: &str = ">";
 

@@ -5,12 +5,12 @@
 //! two only if it expects deliveries; for all others the delivery is a publish on the routed
 //! subject.
 
-use super::Message;
+use super::{Kind, Message};
 use crate::core::account::{Account, ServiceImport};
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::subject::{match_literal, subject_has_wildcard};
 use ::sublist::{Matches, Subscription as _};
-use jetstream::consumer::subjects::address;
+use jetstream::consumer::subjects::{ack_address_of_v2, address};
 use jetstream::reserved::Sender;
 use std::sync::Arc;
 
@@ -138,14 +138,30 @@ pub(super) fn expects_delivery(
     receivers.peek().is_some() && (is_covered || !receivers.any(|it| match_literal(shown, it)))
 }
 
-/// Whether a consumer of the account takes acknowledgements on `reply`.
+/// Whether a consumer of the account takes acknowledgements on `reply`, now or when it has a leader.
 fn reaches_own_consumer(account: &Account, reply: &[u8]) -> bool {
+    reaches_consumer_leader(account, reply)
+        || address(reply).is_some_and(|address| account.fallbacks.get(address).is_some())
+}
+
+/// Whether an answer to `reply` is an acknowledgement for a consumer that runs on this server, or in
+/// its cluster or super-cluster. One on a leafnode does not count, even if it has the same domain.
+pub(crate) fn reaches_consumer_leader(account: &Account, reply: &[u8]) -> bool {
     let Some(address) = address(reply) else { return false };
     let mut matches: Matches<Arc<Subscription>> = Matches::new();
     account.sublist().match_into(reply, &mut matches);
 
-    let is_consumer = |found: &Arc<Subscription>| {
-        matches!(found.to, Destination::Internal(_)) && found.subject().starts_with(address)
+    // The interest of another server may also be that of a client, or of a leafnode behind a gateway.
+    let is_assigned = || {
+        let is_known = |address: &[u8]| account.fallbacks.get(address).is_some();
+        is_known(address) || ack_address_of_v2(reply).is_some_and(|it| is_known(it.as_bytes()))
     };
-    matches.plain().iter().any(is_consumer) || account.fallbacks.get(address).is_some()
+    let mut addressed = matches.plain().iter().filter(|it| it.subject().starts_with(address));
+    addressed.any(|found| match &found.to {
+        Destination::Internal(endpoint) => !endpoint.stores(),
+        Destination::Link(remote) => {
+            remote.link.kind != Kind::Leaf && found.origin().is_empty() && is_assigned()
+        }
+        _ => false,
+    })
 }

@@ -243,6 +243,7 @@ fn a_restricted_user_gets_no_secret_and_closes_no_route() {
 
     hide_a_schedule_source(&mut servers, &mut owner);
     forge_deliveries(&mut servers, &mut owner);
+    name_an_ack_subject(&servers, &mut owner);
 
     let mut reader = servers.login(0, "reader");
     let reply = reader.request("$JS.API.STREAM.MSG.SEARCH.D", "", b"").unwrap_or_default();
@@ -308,6 +309,24 @@ fn forge_deliveries(servers: &mut Servers, owner: &mut Client) {
         stored_as(owner, "D", &marker);
         let got = owner.api("STREAM.MSG.GET.D", json!({ "last_by_subj": forbidden }));
         servers.expect(error_code(&got) != 0, format!("a leafnode has stored {forbidden}"));
+    }
+}
+
+/// A leafnode wants a service to acknowledge the message of a consumer.
+fn name_an_ack_subject(servers: &Servers, owner: &mut Client) {
+    owner.create_consumer("D", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+    let ack = owner.fetch("D", "c").reply;
+    let mut service = servers.watch("A", &["ok.ask"]);
+    for entry in ENTRIES {
+        let mut leaf = servers.leaf(entry, "edge", "asker");
+        // Server 1 may not have heard of the consumer yet.
+        eventually("a refused reply subject", || {
+            leaf.publish("ok.ask", &ack, "", b"forged");
+            leaf.publish("ok.ask", "$JS.ACK.own.c.1.1.1.1.0", "", b"own");
+            let got = std::iter::repeat_with(|| service.next_message());
+            let forged = got.take_while(|message| message.text() != "own").count();
+            (forged == 0).then_some(()).ok_or(format!("it passes server {entry}"))
+        });
     }
 }
 

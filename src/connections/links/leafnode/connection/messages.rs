@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::connections::links::gateway::manager::ReplyRoute;
-use crate::core::delivery::OwnedMessage;
+use crate::core::delivery::{OwnedMessage, reaches_consumer_leader};
 use crate::core::internal::{Outgoing, Publisher};
 use crate::core::subscription::is_too_deep;
 use cluster::links::gateways::replies::routed_reply;
@@ -239,6 +239,18 @@ impl LinkInput for Leaf {
             // The link stays: a wildcard subscription here draws the peer's own RAFT messages.
             let text = "Message dropped: its subject or reply subject is reserved for servers";
             return self.shared.limited_warn(text, format_args!("{text}"));
+        }
+
+        // Whoever answers publishes on the reply subject with its own rights. The deliveries of the
+        // peer's own consumers need no permission for theirs.
+        if self.permissions.is_some()
+            && message.is_delivery()
+            && !established.rules.taken.allow_message(reply)
+            && reaches_consumer_leader(account, reply)
+        {
+            let text = "Publish Violation - Reply";
+            let quoted = quote_bytes(reply);
+            return self.shared.limited_warn(text, format_args!("{text} {quoted}"));
         }
 
         let check =
