@@ -3,7 +3,7 @@
 
 use super::links::{self, Cluster, Gateways, Leafnodes};
 use super::server::*;
-use super::worker::{ConnectionOrigin, Worker};
+use super::worker::{ConnectionOrigin, ReactorMessage, Worker};
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::options::Options;
 use crate::base::logging::Logger;
@@ -14,6 +14,7 @@ use eventloop::{Reactor, Token};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, TryRecvError};
 use std::time::Duration;
 
 struct Rig {
@@ -299,6 +300,28 @@ fn a_hub_that_stops_ends_the_pulls_that_a_leafnode_still_sends() {
     assert!(rig.server.core().lifetime.begin_shutdown());
     let output = rig.ask(leaf, &pull);
     assert!(output.contains("409 Server Shutdown\r\nNats-Pending-Messages: 3\r\n"), "{output}");
+}
+
+/// The pulls of the last round trip were lost with the connection, and their workers stalled.
+#[test]
+fn a_hub_that_stops_withdraws_its_domain_and_waits_for_a_round_trip() {
+    let mut rig = Rig::new(
+        r#"leafnodes { port: 1 }
+        mappings { "$JS.hub.API.CONSUMER.>": "$JS.API.CONSUMER.>" }"#,
+    );
+    let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\"}\r\nPONG\r\n");
+    let _before_its_login = rig.connect(Listener::Leaf, "");
+
+    let (done, all_done) = mpsc::channel();
+    rig.server.reactors.notify_all(|| ReactorMessage::DrainLeafnodes(done.clone()));
+    drop(done);
+    let output = rig.ask(leaf, "");
+    let withdrawn = output.find("LS- $JS.hub.API.CONSUMER.>\r\n");
+    assert!(withdrawn.is_some() && withdrawn < output.find("PING\r\n"), "{output}");
+    assert_eq!(all_done.try_recv(), Err(TryRecvError::Empty));
+
+    rig.ask(leaf, "PONG\r\n");
+    assert_eq!(all_done.try_recv(), Err(TryRecvError::Disconnected));
 }
 
 #[test]

@@ -66,6 +66,9 @@ pub enum ReactorMessage {
     LameDuck,
     /// Stop accepting gateways, and close the inbound ones.
     CloseInboundGateways,
+    /// Withdraw JetStream from the accepted leafnodes. The sender and its clones are dropped when
+    /// their requests in transit have arrived.
+    DrainLeafnodes(mpsc::Sender<()>),
     /// Close everything and end.
     Shutdown,
 }
@@ -704,6 +707,13 @@ impl Service for Worker {
                         && gateway.is_inbound()
                     {
                         gateway.link_state.close(io, ClosedState::ServerShutdown);
+                    }
+                });
+            }
+            ReactorMessage::DrainLeafnodes(done) => {
+                core.for_each(self, |_, conn, io| {
+                    if let Connection::Leaf(leaf) = conn {
+                        leaf.begin_drain(io, &done);
                     }
                 });
             }

@@ -128,6 +128,7 @@ impl LinkInput for Leaf {
                 if let Some(link) = &self.link_state.link {
                     self.shared.set_rtt(link.shown.round_trip());
                 }
+                self.advance_drain(io);
             }
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);

@@ -6,6 +6,7 @@
 //! account ([`RemoteInterest`]), send it the local interest ([`LeafInterestEncoder`]), and handle
 //! its messages like a client's.
 
+mod drain;
 mod inbound;
 mod messages;
 mod reload;
@@ -177,6 +178,8 @@ pub struct Leaf {
     negotiated_compression: Option<Mode>,
     /// A hash of the hub URLs and the payload limit that were last sent to the peer.
     advertised_urls: u64,
+    /// Set once this server has stopped its JetStream to shut down.
+    drain: Option<drain::Drain>,
 }
 
 /// A connection whose upgrade to WebSocket was accepted.
@@ -319,6 +322,7 @@ impl Leaf {
             compression_options,
             negotiated_compression: None,
             advertised_urls: 0,
+            drain: None,
         };
 
         io.arm(TIMER_HANDSHAKE, millis(timeout));
@@ -669,6 +673,10 @@ impl Leaf {
         let mapped = established.mappings.iter().flat_map(|mappings| mappings.iter());
         let mut also: BTreeSet<Vec<u8>> =
             services.chain(mapped.map(|mapping| mapping.source().to_vec())).collect();
+        if self.drain.is_some() {
+            // The mappings of a domain outlast JetStream's subscriptions.
+            also.retain(|subject| !subject.starts_with(b"$JS."));
+        }
         also.insert(established.mark.to_vec());
         if self.link_state.server.gateways().is_some() {
             // Replies to other clusters, which this server forwards.
@@ -727,6 +735,7 @@ impl Leaf {
             };
             encoder.notify(out, &what, change.counts, own, change.known)
         });
+        self.advance_drain(io);
     }
 
     /// Handles an expired timer.
