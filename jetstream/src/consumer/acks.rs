@@ -189,7 +189,8 @@ impl Consumer {
         let pending = self.progress.pending.remove(&target.stream);
         if let Some(pending) = pending {
             if sample && self.is_sampled() {
-                let ack_time = now.nanos().saturating_sub(pending.timestamp.nanos());
+                // A stored state rounds the delivery's time up, and a delayed NAK can move it ahead.
+                let ack_time = now.nanos().saturating_sub(pending.timestamp.nanos()).max(1);
                 self.advise(Event::Acked { delivery: target.info(), ack_time }, now);
             }
             self.progress.raise_floor(pending.sequence, target.stream);

@@ -338,6 +338,19 @@ fn samples_tell_how_long_acknowledging_took() {
 }
 
 #[test]
+fn sampled_time_is_positive_just_after_a_restart() {
+    let mut fixture = Fixture::new(push(|config| config.sample_freq = "100%".into()));
+    fixture.advance_millis(5);
+    fixture.publish_many(1);
+    let got = fixture.last_of(1);
+
+    let mut fixture = fixture.restarted();
+    fixture.take_events();
+    fixture.respond(&got, "+ACK");
+    assert_eq!(fixture.take_events(), [Event::Acked { delivery: about(1, 1, 1), ack_time: 1 }]);
+}
+
+#[test]
 fn samples_are_about_as_many_as_asked_for() {
     let mut fixture = Fixture::new(push(|config| {
         config.sample_freq = "50".into();
