@@ -66,6 +66,11 @@ impl Context<'_> {
         self.config(at)["deliver_policy"] == "last_per_subject"
     }
 
+    /// Returns whether a mismatch is about a consumer whose acknowledgements cover earlier messages.
+    pub(super) fn has_cumulative_acks(&self, at: &Mismatch) -> bool {
+        self.config(at)["ack_policy"] == "all" || at.is_about_copy_consumer()
+    }
+
     /// Returns what the left side had at the place of a mismatch before this step.
     pub(super) fn previous(&self, at: &Mismatch) -> Option<&Value> {
         self.history.last()?.pointer(&format!("/{}", at.path))
@@ -150,6 +155,18 @@ impl Context<'_> {
         })
     }
 
+    /// Returns whether the retention of `A` changed while a mirror or source existed.
+    pub(super) fn has_changed_retention_under_copy(&self) -> bool {
+        let own = self.observed_steps().filter(|(step, _)| step.by != User::Neighbour);
+        let configs = own.map(|(_, seen)| (&seen["reply"][0]["body"]["config"], seen));
+        let configs: Vec<_> = configs.filter(|(config, _)| config["name"] == "A").collect();
+        configs.windows(2).any(|pair| {
+            let [(old, _), (new, seen)] = [pair[0], pair[1]];
+            old["retention"] != new["retention"]
+                && (seen["state"]["M"].is_object() || seen["neighbour"]["M"].is_object())
+        })
+    }
+
     /// Returns a number of a stream's state: before the step, on the left and on the right.
     pub(super) fn stream_numbers(&self, stream: &str, field: &str) -> [Option<u64>; 3] {
         let sides = [self.history.last(), Some(self.left), Some(self.right)];
@@ -170,7 +187,7 @@ impl Context<'_> {
     }
 
     /// Returns whether every consumer has as much left to do on both sides.
-    fn has_same_backlogs(&self) -> bool {
+    pub(super) fn has_same_backlogs(&self) -> bool {
         let counts = ["num_pending", "num_ack_pending", "num_redelivered"];
         let mut states = self.right["state"].as_object().into_iter().flatten();
         states
@@ -298,18 +315,18 @@ impl Context<'_> {
 }
 
 /// Returns the parsed reply subjects of a step's deliveries.
-fn deliveries(observation: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn deliveries(observation: &Value) -> impl Iterator<Item = &Value> {
     let others = observation["messages"].as_object().into_iter().flat_map(|lists| lists.values());
     let messages = others.chain([&observation["reply"]]).filter_map(Value::as_array).flatten();
     messages.map(|message| &message["reply_to"]).filter(|it| it.is_object())
 }
 
 /// Returns the name that the consumer of a delivery has in the state.
-fn consumer_of(delivery: &Value) -> String {
+pub(super) fn consumer_of(delivery: &Value) -> String {
     ["stream", "consumer"].map(|name| delivery[name].as_str().unwrap_or_default()).join(".")
 }
 
 /// Parses a token of a reply subject.
-fn number(token: &Value) -> Option<u64> {
+pub(super) fn number(token: &Value) -> Option<u64> {
     token.as_str()?.parse().ok()
 }

@@ -1,10 +1,11 @@
 //! The differences that are meant. Each quotes docs/compatibility.md, and is counted in the report.
 //! In the modes with the Go server, ours is the left side.
 
+use super::redeliveries::ends_any_pull_by_size;
 use super::{Context, Mismatch};
 use crate::mode::Mode;
 use crate::programs::{Action, Step, User};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// A documented difference, and how to recognise it.
 pub struct Deliberate {
@@ -97,9 +98,14 @@ const TABLE: &[Deliberate] = &[
         applies: |cx, at| {
             let is_count =
                 (at.has("num_ack_pending") || at.has("num_redelivered")) && !at.has("follower");
-            let has_cause =
-                cx.step.purges() || cx.has_changed(at, |old, new| filters(old) != filters(new));
-            is_count && has_cause && !at.is_left_ahead()
+            let has_new_filters = cx.has_changed(at, |old, new| filters(old) != filters(new));
+            // At `max_ack_pending` the next delivery takes its place, so the counts agree.
+            let is_unnoticed = at.has("MSG_TERMINATED")
+                && at.right.is_none()
+                && !cx.is("ack")
+                && !cx.step.purges();
+            (is_count && !at.is_left_ahead() && (cx.step.purges() || has_new_filters))
+                || (is_unnoticed && has_new_filters)
         },
     },
     Deliberate {
@@ -127,6 +133,28 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "A message that is due for redelivery stays due over a purge",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            CONSUMERS.into_iter().any(|consumer| {
+                let due = cx.still_due_since(consumer, |step, _| step.purges());
+                cx.shows_redelivery_of(at, consumer, &due)
+            })
+        },
+    },
+    Deliberate {
+        sentence: "A redelivery that exceeds a pull request's `max_bytes` stays next",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            CONSUMERS.into_iter().any(|consumer| {
+                let due = cx.still_due_since(consumer, |_, seen| ends_any_pull_by_size(seen));
+                cx.shows_redelivery_of(at, consumer, &due)
+            })
+        },
+    },
+    Deliberate {
         sentence: "An acknowledgement of a message that a purge leaves takes effect",
         effect: Effect::Diverges,
         modes: WITH_GO,
@@ -135,11 +163,15 @@ const TABLE: &[Deliberate] = &[
             let is_ignored = (cx.is("ack") || is_removed) && cx.config(at)["ack_policy"] == "all";
             let is_lost = cx.step.reloads()
                 && cx.steps().skip_while(|step| !step.purges()).any(|step| step.call() == "ack");
-            let floor = format!("/{}/ack_floor/consumer_seq", at.before("/num_ack_pending"));
+            let floor = format!("/state/{}/ack_floor/consumer_seq", at.asset());
             let [ours, theirs] =
                 [cx.history.last(), Some(cx.right)].map(|side| side?.pointer(&floor)?.as_u64());
-            at.has("num_ack_pending")
-                && !at.is_left_ahead()
+            let awaits_fewer = at.has("num_ack_pending") && !at.is_left_ahead();
+            let has_used_room = at.has("delivered/consumer_seq")
+                && at.is_left_ahead()
+                && cx.right["state"][at.asset()]["num_ack_pending"]
+                    == cx.config(at)["max_ack_pending"];
+            (awaits_fewer || has_used_room)
                 && (is_ignored || is_lost)
                 && cx.has_purged()
                 && theirs > ours
@@ -150,11 +182,13 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
+            // A rollup's own message may be pending afterwards.
+            let mut states = cx.history.last().into_iter().chain([cx.left]);
             cx.step.purges()
                 && at.has("num_redelivered")
                 && !at.has("follower")
                 && at.right == Some(0.into())
-                && cx.holder_of(at, "/num_redelivered")["num_ack_pending"] == 0
+                && states.any(|it| it["state"][at.asset()]["num_ack_pending"] == 0)
                 && cx.holds_exhausted_message(at)
         },
     },
@@ -163,12 +197,17 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            at.has("delivered/stream_seq")
-                && !at.has("follower")
+            let is_delivered_later = at.has("delivered/stream_seq")
                 && !at.is_left_ahead()
-                && cx.is_last_per_subject(at)
                 && cx.history.iter().any(exceeds_max_bytes)
-                && cx.holder_of(at, "/delivered/")["num_redelivered"] == 0
+                && cx.holder_of(at, "/delivered/")["num_redelivered"] == 0;
+            let still_counts = at.has("num_pending")
+                && at.excess() == Some(1)
+                && exceeds_max_bytes(cx.left)
+                && cx.previous(at) == at.left.as_ref();
+            (is_delivered_later || still_counts)
+                && !at.has("follower")
+                && cx.is_last_per_subject(at)
         },
     },
     Deliberate {
@@ -178,13 +217,15 @@ const TABLE: &[Deliberate] = &[
         applies: |cx, at| {
             let count =
                 |observation: &Value| observation["state"]["A"]["state"]["messages"].as_u64();
+            let has_removed =
+                cx.is("STREAM.MSG.DELETE") || (cx.is("STREAM.UPDATE") && !cx.has_kept("A"));
             let has_replaced =
                 cx.is("publish") && cx.history.last().and_then(count) == count(cx.left);
             at.has("num_pending")
                 && cx.is_last_per_subject(at)
                 && at.excess() == Some(1)
                 && ((has_replaced && cx.previous(at) == at.right.as_ref())
-                    || (cx.is("STREAM.MSG.DELETE") && cx.previous(at) == at.left.as_ref()))
+                    || (has_removed && cx.previous(at) == at.left.as_ref()))
         },
     },
     Deliberate {
@@ -261,8 +302,11 @@ const TABLE: &[Deliberate] = &[
                 |observation: &Value| observation["state"]["A"]["state"]["messages"].as_u64();
             let is_single =
                 cx.history.last().and_then(count) == count(cx.left).map(|left| left + 1);
-            cx.is("STREAM.PURGE")
-                && is_single
+            let rollup = cx.step.fields().and_then(|it| it.get("Nats-Rollup")?.as_str());
+            // The rollup's message can replace another one by a limit first.
+            let rolls_up_one =
+                rollup == Some("all") && cx.history.last().and_then(count) <= Some(2);
+            ((cx.is("STREAM.PURGE") && is_single) || rolls_up_one)
                 && at.has("num_pending")
                 && at.excess() == Some(-1)
                 && cx.previous(at) == at.right.as_ref()
@@ -286,12 +330,14 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            let subject = at.right.as_ref().and_then(|it| it["subject"].as_str());
-            let is_delivery = at.right.as_ref().is_some_and(|it| it["reply_to"].is_object());
-            is_delivery
-                && at.left.is_none()
-                && filters(cx.config(at)) == "a.>"
-                && subject.is_some_and(|it| !it.starts_with("a."))
+            let Some(filter) = filters(cx.config(at)).as_str() else { return false };
+            let path = format!("/{}", at.before("/subject"));
+            let Some(theirs) = cx.right.pointer(&path) else { return false };
+            let is_outside =
+                |subject: &str| !subject.starts_with(filter.trim_end_matches(['*', '>']));
+            theirs["reply_to"].is_object()
+                && theirs["subject"].as_str().is_some_and(is_outside)
+                && cx.stream_config("A")["subjects"] == json!([filter])
         },
     },
     Deliberate {
@@ -300,6 +346,18 @@ const TABLE: &[Deliberate] = &[
         modes: WITH_GO,
         applies: |cx, at| {
             (cx.step.sends("Nats-Batch-Commit") || cx.step.sends("Nats-Schedule"))
+                && at.path.ends_with("reply_to/pending")
+                && cx.has_exact_pending_count(at)
+        },
+    },
+    Deliberate {
+        sentence: "It also includes both a new message and the removal that it causes by a limit",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let [before, now, _] = cx.stream_numbers("A", "messages");
+            cx.is("publish")
+                && now <= before
                 && at.path.ends_with("reply_to/pending")
                 && cx.has_exact_pending_count(at)
         },
@@ -324,7 +382,7 @@ const TABLE: &[Deliberate] = &[
                 && at.has("ack_floor/stream_seq")
                 && !at.has("follower")
                 && !at.is_left_ahead()
-                && cx.config(at)["ack_policy"] == "all"
+                && cx.has_cumulative_acks(at)
                 && cx.left["events"].to_string().contains("message was deleted")
         },
     },
@@ -418,7 +476,9 @@ const TABLE: &[Deliberate] = &[
             let has_empty_list =
                 |step: &Step| step.call().starts_with("STREAM") && step.to_string().contains(":[]");
             let is_refused = at.right.as_ref().is_some_and(|error| error["err_code"] == 10058);
-            (is_refused || at.has("config/placement"))
+            let keeps_mirror = at.right.as_ref().is_some_and(|error| error["err_code"] == 10055)
+                && !cx.has_updated("M", "mirror");
+            (is_refused || keeps_mirror || at.has("config/placement"))
                 && at.left.is_none()
                 && cx.steps().any(has_empty_list)
         },
@@ -432,7 +492,7 @@ const TABLE: &[Deliberate] = &[
                 && at.has("num_ack_pending")
                 && !at.has("follower")
                 && at.is_left_ahead()
-                && cx.config(at)["ack_policy"] == "all"
+                && cx.has_cumulative_acks(at)
                 && cx.right["events"].to_string().contains("message was deleted")
         },
     },
@@ -454,6 +514,36 @@ const TABLE: &[Deliberate] = &[
             at.has("reset_seq")
                 && cx.has_purged()
                 && cx.step.fields().is_some_and(|it| it.get("seq").is_none_or(|seq| seq == 0))
+        },
+    },
+    Deliberate {
+        sentence: "a reset without a sequence starts just after the ack floor that is shown",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let Action::Api { on, body, .. } = &cx.step.action else { return false };
+            let Some(before) = cx.history.last().map(|it| &it["state"][on]) else { return false };
+            let config = cx.consumer_config(on);
+            at.has("reset_seq")
+                && body.get("seq").is_none_or(|seq| seq == 0)
+                && !at.is_left_ahead()
+                && at.left == before["ack_floor"]["stream_seq"].as_u64().map(|it| json!(it + 1))
+                && config["ack_policy"] == "all"
+                && !filters(config).is_null()
+                && cx.has_same_backlogs()
+        },
+    },
+    Deliberate {
+        sentence: "A source whose only transform has no `src` copies all subjects",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let transforms = &cx.holder_of(at, "/active")["subject_transforms"];
+            at.has("/sources/")
+                && at.path.ends_with("/active")
+                && at.right == Some(json!(-1))
+                && transforms[0]["src"] == ""
+                && transforms[1].is_null()
         },
     },
     Deliberate {
@@ -521,20 +611,15 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: ALL,
         applies: |cx, at| {
-            // It asks on a timer, so two of our servers differ for a moment too.
-            cx.has_copy()
-                && cx.has_updated("A", "retention")
-                && (at.is_about_copy() || at.path.starts_with("state/A/state/"))
-        },
-    },
-    Deliberate {
-        sentence: "A source with new filters gets all that its origin still has",
-        effect: Effect::Diverges,
-        modes: WITH_GO,
-        applies: |cx, at| {
-            at.is_about_copy()
-                && cx.has_updated("M", "sources")
-                && cx.stream_config("A")["retention"] == "interest"
+            let is_whole = at.path.split('/').count() == 2 && !at.has("MSG_");
+            let is_replaced = at.path == "state/A/state/consumer_count"
+                || (at.is_about_copy_consumer() && (is_whole || at.has("push_bound")));
+            // It asks on a timer, so either of two of our servers can be the one that waits.
+            let is_either = !WITH_GO.contains(&cx.mode);
+            let is_behind =
+                at.path.ends_with("/M/state/last_seq") && (is_either || !at.is_left_ahead());
+            let is_kept = at.path == "state/A/state/messages" && (is_either || at.is_left_ahead());
+            (is_replaced || is_behind || is_kept) && cx.has_changed_retention_under_copy()
         },
     },
     Deliberate {
@@ -550,6 +635,36 @@ const TABLE: &[Deliberate] = &[
                 && (theirs == configured || is_emptied)
                 && cx.has_updated("A", "first_seq")
                 && cx.has_kept("A")
+        },
+    },
+    Deliberate {
+        sentence: "A source's durable whose filters are removed goes on delivering",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_filtered = |seen: &Value| {
+                let source = &seen["state"]["M"]["sources"][0];
+                source["filter_subject"].is_string() || source["subject_transforms"].is_array()
+            };
+            cx.is("publish")
+                && at.path == "state/A.JS_SRC/delivered/stream_seq"
+                && at.is_left_ahead()
+                && !is_filtered(cx.left)
+                && cx.history.iter().any(is_filtered)
+        },
+    },
+    Deliberate {
+        sentence: "A mirror with `discard: new` waits at a message that has no room",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let config = cx.stream_config("M");
+            let [copied, stored] = ["M", "A"].map(|it| cx.stream_numbers(it, "last_seq")[0]);
+            at.path == "state/M/state/last_seq"
+                && !at.is_left_ahead()
+                && config["mirror"].is_object()
+                && config["discard"] == "new"
+                && copied < stored
         },
     },
     Deliberate {
@@ -577,7 +692,7 @@ const TABLE: &[Deliberate] = &[
     Deliberate {
         sentence: "The reply to a change to `interest` retention may still count messages",
         effect: Effect::Shows,
-        modes: WITH_GO,
+        modes: ALL,
         applies: |cx, at| {
             let [ours, theirs] = [cx.left, cx.right]
                 .map(|side| side["reply"][0]["body"]["state"]["messages"].as_u64());
@@ -585,7 +700,7 @@ const TABLE: &[Deliberate] = &[
                 && cx.step.sends("retention")
                 && cx.left["reply"][0]["body"]["config"]["retention"] == "interest"
                 && (at.has("reply/0/body/state/") || at.has("/response/state/"))
-                && ours > theirs
+                && (ours > theirs || (ours < theirs && !WITH_GO.contains(&cx.mode)))
         },
     },
     Deliberate {
@@ -597,6 +712,66 @@ const TABLE: &[Deliberate] = &[
                 && cx.stream_config("A")["retention"] == "interest"
                 && cx.has_updated("A", "retention")
                 && cx.has_delivered_without_acks()
+        },
+    },
+    Deliberate {
+        sentence: "Such a delivery sets `ack_floor.last_active` only in the Go server",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("ack_floor/last_active")
+                && at.left.is_none()
+                && cx.config(at)["ack_policy"] == "none"
+                && cx.stream_config("A")["retention"] == "interest"
+                && cx.has_updated("A", "retention")
+                && cx.has_delivered_without_acks()
+        },
+    },
+    Deliberate {
+        sentence: "A change to `interest` retention keeps an unacknowledged message that a purge has left",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let [first, ..] = cx.stream_numbers("A", "first_seq");
+            let [ours, theirs] = [cx.left, cx.right]
+                .map(|side| side["state"][at.asset()]["ack_floor"]["stream_seq"].as_u64());
+            cx.is("STREAM.UPDATE")
+                && cx.step.sends("retention")
+                && at.has("num_ack_pending")
+                && at.is_left_ahead()
+                && cx.previous(at) == at.left.as_ref()
+                && theirs > ours
+                && theirs >= first
+                && cx.has_purged()
+        },
+    },
+    Deliberate {
+        sentence: "Deleting an interest stream's consumer releases its messages past `max_deliver`",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let had_exhausted = matches!(&cx.step.action, Action::Api { on, .. }
+                if !cx.steps_after_exhaustion(on).is_empty());
+            cx.is("CONSUMER.DELETE")
+                && had_exhausted
+                && cx.lacks_only_unneeded(at)
+                && cx.stream_config("A")["retention"] == "interest"
+        },
+    },
+    Deliberate {
+        sentence: "After a reset, a restored consumer in memory shows `delivered.stream_seq` as one in files",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let consumer = cx.holder_of(at, "/delivered/");
+            let is_in_memory = cx.stream_config("A")["storage"] == "memory"
+                || cx.config(at)["mem_storage"] == true;
+            let mut since_restore = cx.steps().skip_while(|step| step.call() != "backup");
+            at.has("delivered/stream_seq")
+                && !at.is_left_ahead()
+                && is_in_memory
+                && consumer["delivered"]["consumer_seq"] == 0
+                && since_restore.any(|step| step.call() == "CONSUMER.RESET")
         },
     },
     Deliberate {

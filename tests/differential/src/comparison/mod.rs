@@ -3,6 +3,7 @@
 mod context;
 mod deliberate;
 mod normalise;
+mod redeliveries;
 #[cfg(test)]
 mod rule_tests;
 
@@ -134,7 +135,12 @@ impl Mismatch {
 
     /// Returns whether this is the state of a mirror or source, or about its consumer.
     fn is_about_copy(&self) -> bool {
-        self.asset() == "M" || self.has("JS_SRC") || self.has("JS_MIRROR")
+        self.asset() == "M" || self.is_about_copy_consumer()
+    }
+
+    /// Returns whether this is about the consumer of a mirror or source.
+    fn is_about_copy_consumer(&self) -> bool {
+        self.has("JS_SRC") || self.has("JS_MIRROR")
     }
 
     /// Returns whether this is a consumer's ack floor or last stream sequence.

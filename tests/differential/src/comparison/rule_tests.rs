@@ -90,19 +90,39 @@ fn the_neighbours_stream_is_not_taken_for_the_owners() {
 }
 
 #[test]
-fn a_change_of_retention_explains_another_consumer_only_with_a_copy() {
-    let copy = json!({"stream": {"call": "STREAM.CREATE", "on": "M", "config": {"mirror": {}}}});
-    let state = json!({"state": {"consumer_count": 2}});
-    for (step, retention, is_allowed) in
-        [(copy.clone(), "interest", true), (copy, "limits", false), (ack(), "interest", false)]
-    {
-        let history = History::new(json!({"retention": "limits"}), json!({})).then(step).create(
-            "A",
-            json!({"retention": retention}),
-            state.clone(),
-        );
-        assert_eq!(history.allows(Mode::Go, "state/A/state/consumer_count", 1), is_allowed);
-    }
+fn a_change_of_retention_explains_only_the_new_consumer_of_an_earlier_copy() {
+    let state = json!({"state": {"consumer_count": 2, "messages": 4, "last_seq": 4}});
+    let copy = |history: History| history.create("M", json!({}), state.clone());
+    let change = |history: History| history.create("A", interest(), state.clone());
+    let fresh = || History::new(json!({"retention": "limits"}), json!({}));
+    let count = "state/A/state/consumer_count";
+    assert!(!copy(fresh()).allows(Mode::Go, count, 1));
+    assert!(!copy(change(fresh())).allows(Mode::Go, count, 1));
+
+    let changed = change(copy(fresh()));
+    assert!(changed.allows(Mode::Go, count, 1));
+    assert!(changed.allows(Mode::Go, MESSAGES, 3));
+    assert!(!changed.allows(Mode::Go, MESSAGES, 5));
+    assert!(!changed.allows(Mode::Go, "state/M/state/messages", 5));
+}
+
+#[test]
+fn a_purge_explains_a_redelivery_only_if_that_was_due() {
+    let delivery = json!([{"reply_to": {"stream": "A", "consumer": "C", "stream_seq": "1"}}]);
+    let pull = |it: History| it.then(api("CONSUMER.MSG.NEXT")).with("reply", delivery.clone());
+    let purge = |it: History| it.then(api("STREAM.PURGE"));
+    let nak = |it: History| {
+        it.then(ack()).with("events/ADVISORY.CONSUMER.MSG_NAKED.A.C", json!([{"stream_seq": 1}]))
+    };
+    let state = json!({"num_ack_pending": 1, "num_waiting": 0});
+    let fresh = || pull(History::new(json!({}), json!({}))).with("state/A.C", state.clone());
+
+    let histories = [purge(nak(fresh())), nak(purge(fresh())), pull(purge(nak(fresh())))];
+    let allowed = histories.map(|it| {
+        let refused = it.then(api("CONSUMER.MSG.NEXT")).with("reply", json!(["Exceeds MaxBytes"]));
+        refused.allows(Mode::Go, "state/A.C/num_waiting", 1)
+    });
+    assert_eq!(allowed, [true, false, false]);
 }
 
 #[test]
