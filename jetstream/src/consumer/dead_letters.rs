@@ -27,6 +27,7 @@ use crate::store::message::StoredMessage;
 use crate::store::read_budget::ALLOWANCE;
 use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
+use crate::util::text::shortened;
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
 use bytes::Bytes;
@@ -253,7 +254,7 @@ impl Consumer {
         if !self.is_held(sequence) {
             self.advise(Event::Terminated { delivery: target.info(), reason: reason.into() }, now);
             let deliveries = self.progress.redeliveries(sequence).saturating_add(1);
-            let terminated = Some(shortened(reason));
+            let terminated = Some(shortened(reason, MAX_TEXT_LEN));
             self.add_dead_letter(sequence, Failure { deliveries, terminated, confirm_to });
         }
         true
@@ -436,7 +437,7 @@ impl Consumer {
         let Some(letters) = &mut self.dead_letters else { return };
         letters.failed_attempts += 1;
         letters.last_failure = Some(now);
-        letters.last_error = shortened(error);
+        letters.last_error = shortened(error, MAX_TEXT_LEN);
         if letters.last_warning.is_some_and(|last| now.saturating_since(last) < WARN_INTERVAL) {
             return;
         }
@@ -445,7 +446,7 @@ impl Consumer {
             "JetStream consumer '{}' could not store a dead letter on {:?} and keeps trying: {:?}",
             self.label(),
             self.config().dead_letter_subject().unwrap_or_default(),
-            shortened(error),
+            shortened(error, MAX_TEXT_LEN),
         ));
     }
 }
@@ -461,9 +462,4 @@ fn stream_response(payload: &[u8]) -> Option<Result<(), String>> {
     }
     let is_stored = response.get("stream")?.is_string() && response.get("seq")?.as_u64()? > 0;
     is_stored.then_some(Ok(()))
-}
-
-fn shortened(text: &str) -> String {
-    let fits = |(at, c): &(usize, char)| at + c.len_utf8() <= MAX_TEXT_LEN;
-    text.char_indices().take_while(fits).map(|(_, c)| c).collect()
 }

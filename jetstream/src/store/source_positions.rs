@@ -26,6 +26,11 @@ use std::collections::BTreeMap;
 
 /// From this many positions on, no source is added that is not configured. Twice a stream's limit.
 const MAX_POSITIONS: usize = 2_000;
+/// Nor is one added if the index names would take more than this: a publisher can make them up.
+/// Twice the limit of a stream's configuration.
+const MAX_NAMES_BYTES: usize = 1024 * 1024;
+/// The longest identity of an origin. Those that servers make have 8 bytes.
+pub(crate) const MAX_IDENTITY_BYTES: usize = 64;
 
 /// The last message of a source that was stored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -114,7 +119,7 @@ impl SourcePositions {
         }
 
         let sequence = std::str::from_utf8(sequence).ok().and_then(|digits| digits.parse().ok());
-        let identity = fields.nth(1).unwrap_or_default();
+        let identity = usable_identity(fields.nth(1));
         if let (Some(position), Some(sequence)) = (self.sources.get_mut(&self.wanted), sequence) {
             let position = position.get_or_insert_default();
             position.sequence = sequence;
@@ -142,9 +147,15 @@ impl SourcePositions {
         if position.stored.is_zero() && self.get(&index_name).is_some_and(is_same) {
             return;
         }
-        if self.sources.len() < MAX_POSITIONS || self.sources.contains_key(index_name.as_bytes()) {
+        if self.sources.contains_key(index_name.as_bytes()) || self.has_room_for(&index_name) {
             self.sources.insert(index_name.into_bytes(), Some(position));
         }
+    }
+
+    fn has_room_for(&self, index_name: &str) -> bool {
+        self.sources.len() < MAX_POSITIONS
+            && self.sources.keys().map(Vec::len).sum::<usize>() + index_name.len()
+                <= MAX_NAMES_BYTES
     }
 
     /// Completes an index name from a header in which the Go server has cut the destinations off at
@@ -245,6 +256,11 @@ impl SourcePositions {
         }
         Ok(stamp)
     }
+}
+
+/// The identity in a field of a header. It is unknown, and so empty, if no server has made it.
+pub(crate) fn usable_identity(field: Option<&[u8]>) -> &[u8] {
+    field.filter(|it| it.len() <= MAX_IDENTITY_BYTES && it.is_ascii()).unwrap_or_default()
 }
 
 /// The origin, filters and destinations in a `Nats-Stream-Source`, if it sets a position.
@@ -445,5 +461,17 @@ mod tests {
         let mut read = positions();
         assert_eq!(read.decode(&known.encode(9).expect("entries")), Ok(9));
         assert_eq!(read.get("B b.* >"), Some(&position));
+    }
+
+    #[test]
+    fn forged_headers_leave_a_bounded_state() {
+        let mut positions = positions();
+        let long = "x".repeat(30_000);
+        for number in 0..100 {
+            record(&mut positions, &format!("{number}{long} 7 > > a {long}"));
+        }
+        record(&mut positions, &format!("A 7 > > a {long}"));
+        assert_eq!(positions.get("A > >"), Some(&at(7, "")));
+        assert!(positions.encode(1).expect("entries").len() < MAX_NAMES_BYTES + 1_000);
     }
 }

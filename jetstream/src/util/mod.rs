@@ -9,6 +9,7 @@ pub mod random;
 pub mod s2;
 #[cfg(any(test, feature = "sim"))]
 pub mod seeds;
+pub(crate) mod text;
 pub mod time;
 pub mod varint;
 pub(crate) mod work_counter;

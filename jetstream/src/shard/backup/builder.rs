@@ -27,7 +27,7 @@ use crate::shard::recovery::files::{Files, open_consumer};
 use crate::store::error::StoreResult;
 use crate::store::file::FileStore;
 use crate::store::memory::MemoryStore;
-use crate::store::source_positions::ExportedPositions;
+use crate::store::source_positions::{ExportedPositions, MAX_IDENTITY_BYTES};
 use crate::store::{DiscardNewCheck, NewMessage, Store};
 use crate::stream::config::is_valid_asset_name;
 use crate::stream::sourcing::RestorePoint;
@@ -49,8 +49,6 @@ const ENTRY_BYTES: u64 = 32;
 /// counts a byte for [`SKIPPED_PER_BYTE`] sequences.
 const GAP_BYTES: u64 = 4 << 10;
 const SKIPPED_PER_BYTE: u64 = 16;
-/// The longest identity of a source's origin. Real ones have eight characters.
-const MAX_IDENTITY_BYTES: usize = 64;
 
 /// Wraps an error for the client.
 pub(super) fn failed(error: impl Display) -> ApiError {

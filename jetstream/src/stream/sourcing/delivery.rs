@@ -2,7 +2,7 @@
 //! a stored message's source.
 
 use crate::store::file::record::MAX_SEQUENCE;
-use crate::store::source_positions::{SourcePosition, source_fields};
+use crate::store::source_positions::{SourcePosition, source_fields, usable_identity};
 use crate::stream::publish_headers::number;
 use crate::util::time::Timestamp;
 use smallvec::SmallVec;
@@ -109,8 +109,9 @@ pub(super) fn read_source_header(value: &[u8]) -> Option<(StoredFrom, SourcePosi
         }
         [origin, sequence, filters, destinations, rest @ ..] => {
             let source = StoredFrom::Source(format!("{origin} {filters} {destinations}"));
-            let identity = rest.get(1).map(|identity| &**identity).unwrap_or_default();
-            Some((source, at(number(sequence.as_bytes())?, identity)))
+            let identity = usable_identity(rest.get(1).map(|identity| identity.as_bytes()));
+            let identity = String::from_utf8_lossy(identity);
+            Some((source, at(number(sequence.as_bytes())?, &identity)))
         }
         _ => None,
     }

@@ -5,13 +5,14 @@
 
 use super::delivery::Delivery;
 use super::names::index_name;
-use super::request::Kind;
+use super::request::{Kind, MAX_TEXT_BYTES};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{ConsumerConfig, StreamSource};
 use crate::store::source_positions::SourcePosition;
 use crate::stream::message::SubscriptionId;
 use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
+use crate::util::text::shortened;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 use std::time::Duration;
@@ -383,6 +384,8 @@ impl Link {
             Kind::Source => ErrorKind::SourceConsumerSetupFailed,
         };
         let sequence = self.origin_sequence;
+        // The error may quote a header.
+        let error = shortened(&error.to_string(), MAX_TEXT_BYTES);
         self.refusal = Some(kind.with(format!("cannot store message {sequence}: {error}")));
     }
 

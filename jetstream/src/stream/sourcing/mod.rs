@@ -38,6 +38,9 @@ use link::{Link, Phase};
 use request::Kind;
 use succession::Retired;
 
+/// The longest subject that a heartbeat may name for a flow control reply. Each link keeps one.
+const MAX_FLOW_REPLY_BYTES: usize = 4096;
+
 /// The maximum number of links serviced in one turn, since each may request a consumer.
 const MAX_PER_TURN: usize = 16;
 
@@ -408,7 +411,8 @@ impl Stream {
         }
 
         let wanted = headers::value(&message.header, headers::CONSUMER_STALLED);
-        let wanted = wanted.filter(|reply| !reply.is_empty()).map(Bytes::copy_from_slice);
+        let wanted = wanted.filter(|reply| (1..=MAX_FLOW_REPLY_BYTES).contains(&reply.len()));
+        let wanted = wanted.map(Bytes::copy_from_slice);
         let is_unheard = link.heartbeat(wanted.as_ref(), now);
         let delivered = headers::value(&message.header, headers::LAST_CONSUMER);
         let delivered = delivered.and_then(super::publish_headers::number).unwrap_or(0);

@@ -6,7 +6,9 @@ use crate::config::{AckPolicy, ConsumerConfig, ExternalStream, StreamSource};
 use crate::gojson;
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::stream::StreamContext;
+use crate::stream::config::MAX_NAME_LEN;
 use crate::util::random::Random;
+use crate::util::text::shortened;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -18,6 +20,9 @@ pub(super) const HEARTBEAT: i64 = 1_000_000_000;
 pub(super) const INACTIVE_THRESHOLD: i64 = 10_000_000_000;
 const ACK_WAIT: i64 = 22 * 3_600_000_000_000;
 const API_PREFIX: &str = "$JS.API";
+/// How much is kept of a text that an origin has a say in. A stream's info shows one for each of
+/// a thousand sources.
+pub(super) const MAX_TEXT_BYTES: usize = 400;
 
 /// Whether a link serves a mirror or a source.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -196,12 +201,18 @@ pub(super) struct CreateResponse {
 
 impl CreateResponse {
     /// Decodes the reply of an origin, which may be any subscriber of an external API prefix.
-    /// `None` if it is no JSON, or has a deliver subject or a sequence that this server cannot use.
+    /// `None` if it is no JSON, or has a name, deliver subject or sequence that this server cannot
+    /// use.
     pub(super) fn decode(json: &[u8]) -> Option<CreateResponse> {
-        let response: CreateResponse = serde_json::from_slice(json).ok()?;
+        let mut response: CreateResponse = serde_json::from_slice(json).ok()?;
+        if let Some(error) = &mut response.error {
+            error.description = shortened(&error.description, MAX_TEXT_BYTES).into();
+        }
+
         let subject = response.config.as_ref().map_or(&b""[..], |it| it.deliver_subject.as_bytes());
         let is_valid = (subject.is_empty() || is_valid_publish_subject(subject))
             && subject.len() <= MAX_SUBJECT_BYTES
+            && response.name.len() <= MAX_NAME_LEN
             && response.delivered.stream_seq <= MAX_SEQUENCE;
         is_valid.then_some(response)
     }

@@ -3,14 +3,16 @@
 use super::RestorePoint;
 use super::history::HistoryStart;
 use super::link::{Level, Phase, REPEAT_INTERVAL, REPLY_TIMEOUT, RESET_TIMEOUT};
-use super::request::{self, CreateResponse, Kind};
+use super::request::{self, CreateResponse, Kind, MAX_TEXT_BYTES};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::headers;
 use crate::store::PurgeRequest;
+use crate::store::source_positions::usable_identity;
 use crate::stream::Stream;
 use crate::stream::message::{Inbound, Outbound, StreamEffect};
 use crate::types::{StreamSequence, StreamState};
+use crate::util::text::shortened;
 use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
 
@@ -198,7 +200,7 @@ impl Stream {
                 Kind::Mirror => "mirror",
                 Kind::Source => "source",
             };
-            let text = String::from_utf8_lossy(&message.payload);
+            let text = shortened(&String::from_utf8_lossy(&message.payload), MAX_TEXT_BYTES);
             let text = crate::quote::quote(&text);
             self.warn(format!("JetStream bad {kind} consumer create response: {text}"));
             return;
@@ -241,7 +243,7 @@ impl Stream {
     /// start. Returns false if the link has to ask again.
     fn recognize_origin(&mut self, number: usize, header: &[u8], now: Timestamp) -> bool {
         let Some(link) = self.sourcing.link_mut(number) else { return false };
-        let identity = headers::value(header, headers::STREAM_IDENTITY).unwrap_or_default();
+        let identity = usable_identity(headers::value(header, headers::STREAM_IDENTITY));
         let was_known = !identity.is_empty() && !link.identity.is_empty();
         if was_known && link.identity.as_bytes() != identity {
             link.start_anew();

@@ -1078,6 +1078,50 @@ fn asking_again(config: StreamConfig) -> (Bench, Request) {
     (bench, asked)
 }
 
+/// An error of a megabyte for each source made the stream's info take gigabytes.
+#[test]
+fn a_link_keeps_no_long_text_of_its_origin() {
+    type Attack = fn(&mut Bench, &Request, &str);
+    let attacks: [Attack; 6] = [
+        |bench, asked, long| {
+            let error = serde_json::json!({ "code": 500, "err_code": 1, "description": long });
+            respond(bench, asked, &serde_json::json!({ "error": error }).to_string());
+            assert!(is_waiting(bench));
+        },
+        |bench, asked, long| {
+            let body = serde_json::json!({ "name": long, "config": asked.config() });
+            respond(bench, asked, &body.to_string());
+        },
+        |bench, asked, long| {
+            let effects = respond(bench, asked, long);
+            assert!(format!("{effects:?}").len() < long.len());
+        },
+        |bench, asked, long| {
+            offer_durable(bench, asked, 0, &[(headers::STREAM_IDENTITY, long)]);
+        },
+        |bench, asked, long| {
+            let on = connect(bench, asked, 0);
+            let name = headers::CONSUMER_STALLED;
+            let heartbeat = format!("NATS/1.0 100 Idle Heartbeat\r\n{name}: $JS.FC.{long}\r\n\r\n");
+            receive(bench, on, "", "", heartbeat.as_bytes(), "");
+        },
+        |bench, asked, long| {
+            let on = connect(bench, asked, 0);
+            deliver(bench, on, "foo", 1, 1, &[("Nats-Rollup", long)]);
+        },
+    ];
+
+    let long = "<".repeat(50_000);
+    for (number, attack) in attacks.into_iter().enumerate() {
+        for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+            let mut bench = Bench::new(StreamConfig { allow_rollup_hdrs: true, ..config });
+            let asked = request(&mut bench);
+            attack(&mut bench, &asked, &long);
+            assert!(format!("{:?}", bench.stream.sourcing.links).len() < 10_000, "{number}");
+        }
+    }
+}
+
 /// The copy passed over the new messages of a restored work queue, and acknowledged them.
 #[test]
 fn a_durable_consumer_that_starts_again_is_asked_for_again() {
