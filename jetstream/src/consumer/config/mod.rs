@@ -23,6 +23,9 @@ pub const FLOW_CONTROL_HEARTBEAT: i64 = 1_000_000_000;
 
 /// How the names begin that servers choose for the consumers of mirrors and sources.
 const SOURCE_PREFIX: &str = "JS_";
+/// The longest inactive threshold that passes for a mirror's or source's, in nanoseconds. Servers
+/// ask for ten seconds.
+const MAX_SOURCE_THRESHOLD: i64 = 60_000_000_000;
 
 /// What server and account allow their consumers. Zero or less is no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -107,11 +110,19 @@ impl ConsumerConfig {
             && self.durable_name.starts_with(SOURCE_PREFIX)
     }
 
+    /// Whether none of a stream's `consumer_limits` apply. Any client can claim to be a source, so
+    /// the consumer must have no pending messages, and expire soon by itself.
+    pub(crate) fn is_exempt_from_limits(&self) -> bool {
+        self.is_source_direct()
+            && self.ack_policy == AckPolicy::None
+            && self.inactive_threshold <= MAX_SOURCE_THRESHOLD
+    }
+
     /// Returns those of a stream's `consumer_limits` that apply to this consumer. A mirror or source
     /// cannot adapt its request to them, and its durable holds what it has not copied yet.
     pub(crate) fn limits_in(&self, stream: &StreamConfig) -> StreamConsumerLimits {
         let limits = stream.consumer_limits;
-        if self.is_source_direct() {
+        if self.is_exempt_from_limits() {
             StreamConsumerLimits::default()
         } else if self.is_source_durable() {
             // Acknowledgements by flow control need a bound.

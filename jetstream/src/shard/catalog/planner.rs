@@ -201,7 +201,7 @@ impl Planner<'_> {
         let consumers: Vec<_> = consumers.collect();
         let limits = consumers
             .iter()
-            .filter(|(_, own)| !own.is_source_direct())
+            .filter(|(_, own)| !own.is_exempt_from_limits())
             .map(|&(name, own)| (name, own.inactive_threshold, own.max_ack_pending));
         check_consumer_limits(old, &config, limits)?;
         streams.check_overlap(&config)?;

@@ -56,6 +56,24 @@ fn an_origin_is_copied_whatever_its_consumer_limits() {
 }
 
 #[test]
+fn a_consumer_that_asks_for_more_than_a_source_is_held_to_the_limits() {
+    let mut server = with_origin("limits");
+    let limits = json!({"max_ack_pending": 5, "inactive_threshold": SECOND});
+    server.change("O", &json!({"consumer_limits": limits}));
+    for (direct, sourcing) in [(false, false), (false, true), (true, false), (true, true)] {
+        for (acks, pending, seconds) in [("none", 0, 3_600), ("explicit", 6, 1)] {
+            let config = json!({
+                "name": "JS_x", "deliver_subject": "nobody", "direct": direct, "sourcing": sourcing,
+                "ack_policy": acks, "max_ack_pending": pending, "inactive_threshold": seconds * SECOND
+            });
+            let response = server.create_consumer("O", config);
+            assert_eq!(response["error"]["code"], 400, "{response}");
+        }
+    }
+    ask_and_leave(&mut server);
+}
+
+#[test]
 fn the_durable_of_a_source_outlasts_the_inactive_threshold_of_its_origin() {
     let mut server = with_origin("interest");
     server.change("O", &json!({"consumer_limits": {"inactive_threshold": 10 * SECOND}}));
