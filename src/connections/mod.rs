@@ -10,3 +10,12 @@ pub(crate) mod server;
 mod tests;
 pub mod websocket;
 pub mod worker;
+
+/// Runs a check of permissions, and counts it towards the connection's turn on its reactor. With
+/// costly lists, a short command takes long.
+#[inline]
+fn in_turn<R>(io: &mut eventloop::Io<'_>, check: impl FnOnce() -> R) -> R {
+    let (spent, result) = ::sublist::steps::of(check);
+    io.stager.charge(spent);
+    result
+}

@@ -18,6 +18,7 @@ use crate::base::closed::ClosedState;
 use crate::base::info::validate_client_info;
 use crate::base::logging::trace::Direction;
 use crate::base::process::errno::{connection_error, error_text};
+use crate::connections::in_turn;
 use crate::connections::server::ServerConnections;
 use crate::connections::websocket::close_code;
 use crate::connections::websocket::upgrade::Cookies;
@@ -546,7 +547,7 @@ impl Client {
     // ---- SUB and UNSUB ----
 
     fn subscribe(&mut self, io: &mut Io<'_>, subject: &[u8], queue: Option<&[u8]>, sid: &[u8]) {
-        if !self.may_subscribe(subject, queue) {
+        if !in_turn(io, || self.may_subscribe(subject, queue)) {
             return self.subscribe_violation(io, subject, queue, sid);
         }
         if self.has_too_many_tokens(subject) {
@@ -779,17 +780,19 @@ impl Client {
             return Err(Refused::Subject);
         }
         if let Some(check) = &mut self.permissions
-            && !check.allows(&self.shared, p.subject)
+            && !in_turn(io, || check.allows(&self.shared, p.subject))
         {
             self.publish_violation(io, p.subject);
             return Err(Refused::Subject);
         }
         if self.permissions.is_some()
-            && let Err(refusal) = self.check_request(Published {
-                subject: p.subject,
-                reply: p.reply,
-                header: p.header(),
-                body: p.body(),
+            && let Err(refusal) = in_turn(io, || {
+                self.check_request(Published {
+                    subject: p.subject,
+                    reply: p.reply,
+                    header: p.header(),
+                    body: p.body(),
+                })
             })
         {
             self.refuse_request(io, p.subject, p.reply, &refusal);

@@ -25,6 +25,7 @@ use super::sparkplug::{self, Certificate, KEPT_SUBJECT, KEPT_TOPIC};
 use super::trace;
 use crate::base::closed::ClosedState;
 use crate::connections::client::Client;
+use crate::connections::in_turn;
 use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
 use crate::core::auth::read_permissions;
 use crate::core::delivery::{Message, Origin};
@@ -430,7 +431,7 @@ impl Connection {
         let subject = &self.target.subject;
         let header = message.get(..header_len).unwrap_or_default();
         let checked = read_permissions::Published { subject, reply, header, body: payload };
-        if !self.client.may_send(checked) {
+        if !in_turn(io, || self.client.may_send(checked)) {
             return false;
         }
 
@@ -662,7 +663,7 @@ impl Connection {
         let reply = response.as_deref().unwrap_or_default().as_bytes();
         let body = packet.payload;
         let checked = read_permissions::Published { subject, reply, header: &header, body };
-        if !self.client.may_send(checked) {
+        if !in_turn(io, || self.client.may_send(checked)) {
             // An earlier attempt may be staged. Only a PUBREL removes it, and none follows a refusal.
             let reason = if packet.dup { 0 } else { Reason::NotAuthorized as u8 };
             return self.acknowledge(io, packet_type::PUBREC, id, reason);

@@ -18,11 +18,18 @@ use crate::base::config::options::auth::{
 };
 use crate::base::config::text::quote;
 use ::sublist::subject::{
-    is_subset_match, is_valid_subject, subject_has_wildcard, subjects_collide, subjects_overlap,
+    Tokenized, is_subset_match, is_valid_literal_subject, is_valid_subject, subject_has_wildcard,
+    subjects_overlap,
 };
-use ::sublist::{Matches, Sublist};
+use ::sublist::{Matches, Sublist, steps};
 use std::borrow::Cow;
 use std::sync::Arc;
+
+/// Comparing a subject with so many bytes of an entry counts as one of the [`steps`].
+const BYTES_PER_STEP: usize = 8;
+/// The [`steps`] for comparing a new subscription with the deny list. One MQTT packet or one change
+/// of permissions has thousands checked.
+const MAX_SUBSCRIPTION_STEPS: usize = 4096;
 
 /// An entry of a list: a subject, for subscriptions perhaps with a queue group.
 struct PermissionEntry {
@@ -58,7 +65,14 @@ impl Entries {
     fn allow(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut matches = Matches::new();
         self.0.match_into(subject, &mut matches);
-        let covers = |entry: &Arc<PermissionEntry>| is_subset_match(subject, &entry.subject);
+        // An entry that matches a literal subject covers it.
+        let filter = subject_has_wildcard(subject).then(|| Tokenized::new(subject));
+        let covers = |entry: &Arc<PermissionEntry>| {
+            filter.as_ref().is_none_or(|filter| {
+                steps::add(steps_to_compare(&entry.subject));
+                filter.is_subset_of(&entry.subject)
+            })
+        };
         let plain = matches.plain().iter().any(covers);
         if queue.is_empty() || matches.queues().is_empty() {
             return plain;
@@ -77,6 +91,11 @@ impl Entries {
         !matches.plain().is_empty()
             || (!queue.is_empty() && groups.any(|group| queue_matches(queue, group.name())))
     }
+}
+
+/// The [`steps`] of comparing an entry with a [`Tokenized`] subject.
+fn steps_to_compare(entry: &[u8]) -> usize {
+    1 + entry.len() / BYTES_PER_STEP
 }
 
 /// Whether a queue group is the one of an entry, which may have wildcards.
@@ -257,7 +276,15 @@ impl Permissions {
     }
 
     fn overlaps_denied(&self, filter: &[u8]) -> bool {
-        self.denied_subjects.iter().any(|denied| subjects_overlap(denied, filter))
+        let Some(deny) = &self.subscribe_deny else { return false };
+        if is_valid_literal_subject(filter) {
+            return deny.0.has_interest(filter);
+        }
+        let filter = Tokenized::new(filter);
+        self.denied_subjects.iter().any(|denied| {
+            steps::add(steps_to_compare(denied));
+            filter.overlaps(denied)
+        })
     }
 
     /// Whether subscribing is restricted at all.
@@ -271,10 +298,18 @@ impl Permissions {
         self.subscribe_deny.as_ref().is_some_and(|deny| deny.deny(subject, queue))
     }
 
-    /// Whether a subscription that was accepted can still match denied messages.
+    /// Whether a subscription that was accepted can still match denied messages. With a long deny
+    /// list that is assumed, so each message is checked.
     pub fn reaches_denied(&self, subject: &[u8], has_queue: bool) -> bool {
-        (has_queue || subject_has_wildcard(subject))
-            && self.denied_subjects.iter().any(|denied| subjects_collide(denied, subject))
+        if !has_queue && !subject_has_wildcard(subject) {
+            return false;
+        }
+        let subject = Tokenized::new(subject);
+        let mut spent = 0;
+        self.denied_subjects.iter().any(|denied| {
+            spent += steps_to_compare(denied);
+            spent > MAX_SUBSCRIPTION_STEPS || subject.collides_with(denied)
+        })
     }
 
     /// The limits for publishing to the reply subjects of received messages.

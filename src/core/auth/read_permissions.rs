@@ -7,6 +7,7 @@
 //! case, and several values in one body.
 
 use super::permissions::Permissions;
+use ::sublist::steps;
 use jetstream::api::decode::decode;
 use jetstream::api::requests::CreateConsumerRequest;
 use jetstream::api::shapes::CREATE_CONSUMER_REQUEST;
@@ -21,6 +22,9 @@ use std::collections::BTreeMap;
 
 /// Longer requests are refused unread, because reading them holds up a reactor.
 const MAX_BODY_BYTES: usize = jetstream::api::limits::MAX_REQUEST_BYTES;
+/// After so many [`steps`], a request with further subjects is refused. A tenant chooses both the
+/// subjects and the lists that they are compared with.
+const MAX_STEPS: usize = 1_000_000;
 /// The API's `err_code` for a bad request, the closest one that clients know.
 const BAD_REQUEST: u16 = 10003;
 const EVERYTHING: &str = ">";
@@ -236,12 +240,21 @@ fn check_call(
 }
 
 fn may_read(permissions: &Permissions, subjects: &[String]) -> Result<(), String> {
-    let mut subjects = subjects.iter().map(|s| if s.is_empty() { EVERYTHING } else { s });
-    match subjects.find(|subject| !permissions.may_read(subject.as_bytes())) {
-        None => Ok(()),
-        Some(EVERYTHING) => Err("no right to read all subjects; name those to read".to_owned()),
-        Some(subject) => Err(format!("no right to read {}", shown(subject))),
+    let mut total = 0;
+    for subject in subjects.iter().map(|s| if s.is_empty() { EVERYTHING } else { s }) {
+        if total > MAX_STEPS {
+            return Err("too many subjects to check".to_owned());
+        }
+        let (spent, is_allowed) = steps::of(|| permissions.may_read(subject.as_bytes()));
+        if !is_allowed {
+            return Err(match subject {
+                EVERYTHING => "no right to read all subjects; name those to read".to_owned(),
+                _ => format!("no right to read {}", shown(subject)),
+            });
+        }
+        total += spent;
     }
+    Ok(())
 }
 
 /// The server publishes dead letters for whoever configures the consumer.
@@ -528,6 +541,25 @@ mod tests {
                 assert_eq!(check(true).is_ok(), allowed, "{subject} {body}");
                 assert_eq!(check(false), Ok(()), "{subject} {body}");
             }
+        }
+    }
+
+    #[test]
+    fn the_check_of_a_request_takes_a_bounded_number_of_steps() {
+        let long = "x".repeat(200);
+        let deny: Vec<String> = (0..1_000).map(|n| format!("a.{n}.{long}")).collect();
+        let subscribe = Some(SubjectPermission { allow: None, deny });
+        let permissions =
+            Permissions::compile(&Configured { subscribe, ..Configured::default() }).0;
+        for (subject, count, allowed) in
+            [("a.b.c", 10_000, true), ("a.b.*", 10, true), ("a.b.*", 10_000, false)]
+        {
+            let subjects = vec![subject; count];
+            let body = serde_json::json!({ "multi_last": subjects }).to_string();
+            let message = request("$JS.API.DIRECT.GET.S", &body);
+            let (spent, checked) = steps::of(|| check(&permissions, true, message));
+            assert_eq!(checked.is_ok(), allowed, "{count} of {subject}");
+            assert!(spent < 2 * MAX_STEPS);
         }
     }
 

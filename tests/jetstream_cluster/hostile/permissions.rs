@@ -196,6 +196,30 @@ fn a_restricted_leafnode_does_not_keep_its_rules_from_before_read_permissions() 
     assert!(!publishes(&server, Role::Spoke, "wholes", "old.x"));
 }
 
+/// The list was searched for each subject of a request, which held a reactor for seconds.
+#[test]
+fn the_deny_list_of_a_user_does_not_hold_a_reactor() {
+    let store = tempfile::tempdir().expect("a directory");
+    let long = "x".repeat(100);
+    let deny: Vec<String> = (0..4_000).map(|n| format!("a.{n}.{long}")).collect();
+    let user = json!({ "user": "costly", "password": "p", "permissions": { "subscribe": { "deny": deny } } });
+    let users = format!("users: [\n{user}");
+    let server = Server::start(&config(&store, true).replacen("users: [", &users, 1));
+    let mut owner = login(&server, Role::Client, "owner");
+    execute(&mut owner, "SUB $JS.API.DIRECT.GET.S 1\r\n");
+
+    for (role, verb) in [(Role::Client, "PUB"), (Role::Spoke, "LMSG")] {
+        let mut wire = login(&server, role, "costly");
+        for (subject, arrives) in [("a.b.c", true), ("a.b.*", false)] {
+            let subjects = vec![subject; 10_000];
+            let body = json!({ "multi_last": subjects }).to_string();
+            let size = body.len();
+            execute(&mut wire, &format!("{verb} $JS.API.DIRECT.GET.S r {size}\r\n{body}\r\n"));
+            assert_eq!(owner.sync().contains(&body), arrives, "{role:?} {subject}");
+        }
+    }
+}
+
 /// The list was searched for each queue group, so that each of these messages held a reactor for
 /// seconds. Together they would outlast every deadline.
 #[test]

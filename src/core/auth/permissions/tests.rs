@@ -159,6 +159,19 @@ fn wide_subscriptions_reach_into_denied_subjects() {
 }
 
 #[test]
+fn a_long_deny_list_is_searched_neither_for_a_literal_nor_for_a_subscription() {
+    let denied: Vec<String> = (0..5_000).map(|n| format!("a.{n}.* group")).collect();
+    let p = subscribing(&[], &denied.iter().map(String::as_str).collect::<Vec<_>>());
+    for (subject, allowed) in [("a.x.y", true), ("a.4999.y", false)] {
+        let (spent, may_read) = steps::of(|| p.may_read(subject.as_bytes()));
+        assert_eq!(may_read, allowed);
+        assert!(spent < 100, "{spent}");
+    }
+    assert!(p.may_read(b"a.x.*") && !p.may_read(b"*.4999.y"));
+    assert!(p.reaches_denied(b"b.*", false) && !p.reaches_denied(b"b", false));
+}
+
+#[test]
 fn messages_are_denied_by_subject_and_queue_group() {
     let p = subscribing(&[], &["foo.secret", "jobs q*", "jobs dev.*"]);
     for (subject, queue, denied) in [

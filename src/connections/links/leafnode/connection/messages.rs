@@ -1,6 +1,7 @@
 //! Subscriptions and messages received from a leafnode peer.
 
 use super::*;
+use crate::connections::in_turn;
 use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::OwnedMessage;
 use crate::core::internal::{Outgoing, Publisher};
@@ -241,8 +242,9 @@ impl LinkInput for Leaf {
             return self.shared.limited_warn(text, format_args!("{text}"));
         }
 
-        let check =
-            |of: &Permissions| requests::check_request(of, established.checks_reads, &message);
+        let check = |of: &Permissions| {
+            in_turn(io, || requests::check_request(of, established.checks_reads, &message))
+        };
         let confined = match self.permissions.as_deref().map_or(Ok(None), check) {
             Ok(confined) => confined,
             Err(refusal) => {
