@@ -601,4 +601,5 @@ mod with_operators {
 }
 
 mod refusals;
+mod tenants;
 mod users;

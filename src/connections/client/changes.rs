@@ -118,11 +118,12 @@ impl Client {
             || self.account.trust().is_some_and(|trust| trust.external.is_some());
         // Only the server may publish auth callout requests.
         let own = beside_service.then(|| {
-            let configured = permissions.map(|permissions| permissions.configured().clone());
-            let mut configured = configured.unwrap_or_default();
-            let publish = configured.publish.get_or_insert_default();
-            publish.deny.push(callout::SUBJECT.to_owned());
-            Arc::new(Permissions::compile(&configured).0)
+            let mut own = match permissions {
+                Some(permissions) => Permissions::clone(permissions),
+                None => Permissions::compile(&Default::default()).0,
+            };
+            own.deny_publish(callout::SUBJECT);
+            Arc::new(own)
         });
         let permissions = own.as_ref().or(permissions);
 

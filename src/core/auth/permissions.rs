@@ -48,11 +48,12 @@ impl ::sublist::Subscription for PermissionEntry {
 }
 
 /// A list of entries, indexed for matching.
-struct Entries(Sublist<Arc<PermissionEntry>>);
+#[derive(Clone)]
+struct Entries(Arc<Sublist<Arc<PermissionEntry>>>);
 
 impl Entries {
     fn new() -> Entries {
-        Entries(Sublist::without_cache())
+        Entries(Arc::new(Sublist::without_cache()))
     }
 
     fn has_plain(&self, subject: &[u8]) -> bool {
@@ -104,9 +105,12 @@ fn queue_matches(queue: &[u8], entry: &[u8]) -> bool {
 }
 
 /// Compiled permissions of a user.
+#[derive(Clone)]
 pub struct Permissions {
     publish_allow: Option<Entries>,
     publish_deny: Option<Entries>,
+    /// Literal subjects that the server denies besides `publish_deny`.
+    added_denials: Vec<&'static str>,
     subscribe_allow: Option<Entries>,
     subscribe_deny: Option<Entries>,
     /// The subjects of `subscribe_deny`, for finding subscriptions that overlap them.
@@ -148,6 +152,7 @@ impl Permissions {
         let mut permissions = Permissions {
             publish_allow: None,
             publish_deny: None,
+            added_denials: Vec::new(),
             subscribe_allow: None,
             subscribe_deny: None,
             denied_subjects: Vec::new(),
@@ -161,6 +166,12 @@ impl Permissions {
             permissions.compile_subscribe(subscribe, &mut errors);
         }
         (permissions, errors)
+    }
+
+    /// Also denies publishing to a literal subject. Compiling the lists again could take long.
+    pub(crate) fn deny_publish(&mut self, subject: &'static str) {
+        self.added_denials.push(subject);
+        self.configured.publish.get_or_insert_default().deny.push(subject.to_owned());
     }
 
     fn compile_publish(&mut self, publish: &SubjectPermission, errors: &mut Vec<String>) {
@@ -229,13 +240,16 @@ impl Permissions {
 
     /// Whether publishing is restricted at all.
     pub fn restrict_publish(&self) -> bool {
-        self.publish_allow.is_some() || self.publish_deny.is_some()
+        self.publish_allow.is_some()
+            || self.publish_deny.is_some()
+            || !self.added_denials.is_empty()
     }
 
     /// Whether a subject may be published to, as far as the lists say.
     pub fn may_publish(&self, subject: &[u8]) -> bool {
         self.publish_allow.as_ref().is_none_or(|allow| allow.has_plain(subject))
             && self.publish_deny.as_ref().is_none_or(|deny| !deny.has_plain(subject))
+            && self.added_denials.iter().all(|denied| denied.as_bytes() != subject)
     }
 
     /// Whether a client may subscribe to a subject, as a member of `queue` unless that is empty.

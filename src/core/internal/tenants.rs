@@ -1,4 +1,4 @@
-//! The work that one thread does for many accounts, as the threads `system` and `mqtt` do. A tenant
+//! The work that one thread does for many accounts, as `system`, `mqtt` and `callout` do. A tenant
 //! controls how much there is and what each piece costs.
 //!
 //! Each account has a queue, and a debt: the time that its work has taken, and that its replies

@@ -1,4 +1,7 @@
 //! The thread that asks authorization services and waits for their replies.
+//!
+//! The accounts of the services take [turns](TenantQueues): a tenant decides how many logins there
+//! are, and how long the permissions in its responses take to compile.
 
 use super::XKEY_HEADER;
 use super::request::build;
@@ -13,7 +16,7 @@ use crate::core::auth::callout::{Outcome, SUBJECT};
 use crate::core::auth::jwt_user::Fetched;
 use crate::core::delivery::Kind;
 use crate::core::internal::{
-    self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, Wake,
+    self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, TenantQueues, Wake,
 };
 use crate::core::peers::ClientShared;
 use crate::core::server::Notice;
@@ -30,6 +33,12 @@ use std::time::{Duration, Instant};
 /// The prefix of a sealed response. A nonce follows it.
 const SEAL_VERSION: &[u8] = b"xkv1";
 const SEAL_HEAD_BYTES: usize = SEAL_VERSION.len() + 24;
+/// How long the thread works before it looks for new requests and responses.
+const TURN: Duration = Duration::from_millis(2);
+/// The responses that may wait for one account's turn.
+const MAX_QUEUED_BYTES: usize = 128 * 1024 * 1024;
+/// How long a login may wait for its account's turn, unless the timeout for logins is longer.
+const MAX_QUEUED_TIME: Duration = Duration::from_secs(10);
 
 /// A command for the callout thread.
 pub(crate) enum Command {
@@ -63,6 +72,28 @@ impl Pending {
     }
 }
 
+/// The next step of a login. A connection has at most one.
+enum Work {
+    Ask(Box<CalloutRequest>),
+    /// Resumes the request with that reply subject, which does not time out meanwhile.
+    Resume(Vec<u8>, Box<Pending>, Input),
+}
+
+/// What a request has waited for.
+enum Input {
+    Response(Vec<u8>),
+    Fetched(Fetched),
+}
+
+impl Work {
+    fn client(&self) -> &Arc<ClientShared> {
+        match self {
+            Work::Ask(ask) => &ask.client,
+            Work::Resume(_, pending, _) => &pending.ask.client,
+        }
+    }
+}
+
 struct Thread {
     context: Context,
     commands: Arc<CommandQueue<Command>>,
@@ -70,6 +101,10 @@ struct Thread {
     clients: HashMap<u32, CalloutClient>,
     /// The pending requests, by reply subject.
     pending: HashMap<Vec<u8>, Pending>,
+    /// No pending request has an earlier deadline.
+    next_expiry: Option<Instant>,
+    /// The work by the account of its service, with the time when it was queued.
+    queues: TenantQueues<(Instant, Work)>,
 }
 
 /// Starts the thread.
@@ -81,7 +116,15 @@ fn start(server: &Arc<ServerCore>) -> io::Result<Arc<CommandQueue<Command>>> {
     let commands = Arc::new(CommandQueue::new(inbox.clone()));
     let own = commands.clone();
     internal::spawn(server, "callout", inbox, move |context| {
-        Thread { context, commands: own, clients: HashMap::new(), pending: HashMap::new() }.run();
+        let thread = Thread {
+            context,
+            commands: own,
+            clients: HashMap::new(),
+            pending: HashMap::new(),
+            next_expiry: None,
+            queues: TenantQueues::new(MAX_QUEUED_BYTES),
+        };
+        thread.run();
     })?;
     Ok(commands)
 }
@@ -110,23 +153,29 @@ impl Callouts for CalloutThread {
 impl Thread {
     fn run(mut self) {
         loop {
-            let deadline = self.pending.values().map(|p| p.deadline).min();
+            let now = Instant::now();
+            let turn = self.queues.due_in(now).map(|wait| now + wait);
+            let deadline = turn.into_iter().chain(self.next_expiry).min();
             let wake = self.context.wait(deadline);
             while let Some(batch) = self.context.next_batch() {
                 for message in batch.iter() {
-                    self.handle_response(&message);
+                    self.queue_response(&message);
                 }
                 self.context.settle(batch);
             }
 
             for command in self.commands.take() {
                 match command {
-                    Command::Ask(ask) => self.ask(ask),
-                    Command::Fetched(reply, fetched) => self.finish_fetch(&reply, fetched),
+                    Command::Ask(ask) => self.queue_request(ask),
+                    Command::Fetched(reply, fetched) => {
+                        self.queue_input(&reply, Input::Fetched(fetched), 0)
+                    }
                 }
             }
 
+            // Before the work: a response that arrives meanwhile is not late.
             self.expire();
+            self.serve_accounts();
             if wake == Wake::Closed {
                 return;
             }
@@ -135,6 +184,67 @@ impl Thread {
 
     fn server(&self) -> Arc<ServerCore> {
         self.context.server().clone()
+    }
+
+    // ---- turns ----
+
+    fn queue_request(&mut self, ask: Box<CalloutRequest>) {
+        let now = Instant::now();
+        match ask.callout_target.policy.account(self.context.server()) {
+            Some(account) => self.queues.push_uncounted(account.id, (now, Work::Ask(ask)), now),
+            // It is refused at once.
+            None => self.ask(ask),
+        }
+    }
+
+    fn queue_input(&mut self, reply: &[u8], input: Input, bytes: usize) {
+        let Some((reply, pending)) = self.pending.remove_entry(reply) else { return };
+        let account = pending.account.id;
+        let work = Work::Resume(reply, Box::new(pending), input);
+        let client = work.client().clone();
+        let now = Instant::now();
+        if !self.queues.push(account, (now, work), bytes, now) {
+            refuse_for_overload(&client);
+        }
+    }
+
+    /// Does waiting work for one [`TURN`].
+    fn serve_accounts(&mut self) {
+        let timeout = Duration::from_millis(self.context.server().settings().auth_timeout_ms);
+        let mut began = Instant::now();
+        let until = began + TURN;
+        while began < until
+            && let Some((account, (queued, work))) = self.queues.pop(began)
+        {
+            if began.saturating_duration_since(queued) > timeout.max(MAX_QUEUED_TIME) {
+                refuse_for_overload(work.client());
+            } else {
+                self.serve(work);
+            }
+
+            let ended = Instant::now();
+            self.queues.charge(account, ended - began, 0, ended);
+            began = ended;
+        }
+    }
+
+    fn serve(&mut self, work: Work) {
+        match work {
+            Work::Ask(ask) => self.ask(ask),
+            Work::Resume(reply, pending, input) => {
+                // This may take long, and requests of other accounts must not wait for it.
+                self.context.publisher.hand_over();
+                let deadline = pending.deadline;
+                self.pending.insert(reply.clone(), *pending);
+                match input {
+                    Input::Response(body) => self.handle_response(&reply, &body),
+                    Input::Fetched(fetched) => self.finish_fetch(&reply, fetched),
+                }
+                if self.pending.contains_key(&reply) {
+                    self.expire_at(deadline);
+                }
+            }
+        }
     }
 
     // ---- requests ----
@@ -209,6 +319,7 @@ impl Thread {
         let deadline = Instant::now() + timeout;
         let pending = Pending { ask, account, user_key, deadline, placing: None };
         self.pending.insert(reply.into_bytes(), pending);
+        self.expire_at(deadline);
         Ok(())
     }
 
@@ -229,7 +340,7 @@ impl Thread {
 
     // ---- responses ----
 
-    fn handle_response(&mut self, message: &Received<'_>) {
+    fn queue_response(&mut self, message: &Received<'_>) {
         let Some(pending) = self.pending.get(message.subject) else { return };
         if pending.placing.is_some() {
             // Ignore a second response to the same request.
@@ -237,12 +348,17 @@ impl Thread {
         }
         let is_same_account =
             message.account().is_some_and(|account| account.id == pending.account.id);
-        if !is_same_account {
-            return;
+        if is_same_account {
+            let response = Input::Response(message.body.to_vec());
+            self.queue_input(message.subject, response, message.body.len());
         }
-        match self.validate(pending, message.body) {
-            Err(refusal) => self.refuse(message.subject, &refusal),
-            Ok((claims, placement)) => self.place(message.subject, claims, placement),
+    }
+
+    fn handle_response(&mut self, reply: &[u8], body: &[u8]) {
+        let Some(pending) = self.pending.get(reply) else { return };
+        match self.validate(pending, body) {
+            Err(refusal) => self.refuse(reply, &refusal),
+            Ok((claims, placement)) => self.place(reply, claims, placement),
         }
     }
 
@@ -315,6 +431,9 @@ impl Thread {
         }
 
         let Some(pending) = self.pending.remove(reply) else { return };
+        if pending.ask.client.egress.is_closed() {
+            return;
+        }
         let placed = match account.filter(|_| is_loaded) {
             Some(account) => {
                 let requested = &pending.account.name;
@@ -367,8 +486,16 @@ impl Thread {
         notify(&pending.ask.client, Outcome::Refused(refusal.state));
     }
 
+    fn expire_at(&mut self, deadline: Instant) {
+        self.next_expiry = Some(self.next_expiry.map_or(deadline, |next| next.min(deadline)));
+    }
+
     fn expire(&mut self) {
         let now = Instant::now();
+        if self.next_expiry.is_none_or(|next| next > now) {
+            return;
+        }
+
         let server = self.context.server();
         for (_, pending) in self.pending.extract_if(|_, pending| pending.deadline <= now) {
             log_debug!(
@@ -381,7 +508,14 @@ impl Thread {
             }
             notify(&pending.ask.client, Outcome::Refused(ClosedState::AuthenticationViolation));
         }
+        self.next_expiry = self.pending.values().map(|pending| pending.deadline).min();
     }
+}
+
+fn refuse_for_overload(client: &Arc<ClientShared>) {
+    let text = "Login refused: too many authorization callouts are waiting";
+    client.limited_warn(text, format_args!("{text}"));
+    notify(client, Outcome::Refused(ClosedState::AuthenticationViolation));
 }
 
 fn notify(client: &Arc<ClientShared>, outcome: Outcome) {

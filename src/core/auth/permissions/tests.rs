@@ -57,6 +57,16 @@ fn publishing_follows_allow_then_deny() {
 }
 
 #[test]
+fn an_added_denial_acts_like_a_configured_one_on_its_copy_alone() {
+    let shared = publishing(None, &[]);
+    let mut own = shared.clone();
+    own.deny_publish("a");
+    assert!(own.restrict_publish() && !own.may_publish(b"a") && own.may_publish(b"b"));
+    assert_eq!(own.configured(), publishing(None, &["a"]).configured());
+    assert!(shared.may_publish(b"a"));
+}
+
+#[test]
 fn subscribing_follows_allow_then_deny_with_queue_groups() {
     // allow, deny, subject, queue, allowed
     type Row = (&'static [&'static str], &'static [&'static str], &'static str, &'static str, bool);

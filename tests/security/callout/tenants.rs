@@ -1,0 +1,78 @@
+//! What the service of one account can do to the others.
+
+use super::{Service, now};
+use crate::login;
+use nats_server::base::jwt::account::Scope;
+use nats_server::base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
+use nkeys::KeyPair;
+use support::realm::{Credentials, Realm, Tenant};
+use support::{Server, Wire};
+
+/// An account with a service of its own, and the user of that.
+fn tenant(name: &str) -> (Tenant, Credentials) {
+    let mut tenant = Tenant::new(name);
+    let user = tenant.user();
+    tenant.claims.account.authorization.auth_users = vec![user.id()];
+    (tenant, user)
+}
+
+fn start(tenants: &[&Tenant]) -> Server {
+    Server::start(&format!("{}authorization {{ timeout: 120 }}\n", Realm::new().memory(tenants)))
+}
+
+fn service(server: &Server, tenant: &Tenant, user: &Credentials) -> Service {
+    let mut wire = user.accepted(server);
+    wire.reply_to_pings();
+    wire.send("SUB $SYS.REQ.USER.AUTH 1\r\n");
+    wire.sync();
+    let issuer = KeyPair::from_seed(&tenant.key.seed().expect("a seed")).expect("a key");
+    Service { wire, issuer, xkey: None }
+}
+
+fn begin_login(server: &Server, tenant: &Tenant) -> Wire {
+    let jwt = tenant.user_with(|claims| claims.user.bearer_token = true).jwt;
+    login(server, &format!(r#""jwt":"{jwt}""#))
+}
+
+/// Responses were served in the order of their arrival, so that the logins of others timed out.
+#[test]
+fn a_response_overtakes_the_costly_ones_of_another_account() {
+    const LOGINS: usize = 60;
+    let (mut hostile, hostile_user) = tenant("A");
+    let (victim, victim_user) = tenant("V");
+    let signer = KeyPair::new_account();
+    let mut template = UserPermissions::unlimited();
+    let subject = ["{{tag(a)}}.{{tag(b)}}", &".*.a".repeat(20)].concat();
+    template.permissions.publish.deny = Some(vec![subject]);
+    let key = signer.public_key();
+    let scope = Scope { key, role: "r".to_owned(), template, description: String::new() };
+    hostile.claims.account.signing_keys.insert(signer.public_key(), Some(scope));
+
+    let server = start(&[&hostile, &victim]);
+    let mut flooding = service(&server, &hostile, &hostile_user);
+    let mut other = service(&server, &victim, &victim_user);
+    let _waiting = begin_login(&server, &victim);
+    let of_victim = other.next();
+
+    let _flood: Vec<Wire> = (0..=LOGINS).map(|_| begin_login(&server, &hostile)).collect();
+    let last = flooding.next();
+    let mut grants = String::new();
+    for _ in 0..LOGINS {
+        let requested = flooding.next();
+        let tags = (0..64).flat_map(|n| [format!("a:{n}"), format!("b:{n}")]).collect();
+        let mut claims = UserClaims { tags, issuer_account: hostile.id(), ..UserClaims::default() };
+        claims.base.subject.clone_from(&requested.request.user_nkey);
+        let jwt = claims.encode(&signer, now()).expect("claims");
+        let response = AuthorizationResponse { jwt, ..flooding.response(&requested) };
+        let token = response.encode(&flooding.issuer, now()).expect("claims");
+        grants += &format!("PUB {} {}\r\n{token}\r\n", requested.reply, token.len());
+    }
+
+    // The log shows the order of the two refusals.
+    flooding.wire.send(grants);
+    flooding.refuse(&last, "verdict of A");
+    flooding.wire.sync();
+    other.refuse(&of_victim, "verdict of V");
+    let first = server.wait_for_log("verdict of ");
+    assert!(first.contains("verdict of V"), "{first}");
+}
