@@ -268,9 +268,7 @@ impl LinkState {
 
     /// Logs an error that an account can cause at will, within its budget.
     pub fn account_error(&self, account: &Account, message: fmt::Arguments<'_>) {
-        if self.server.core().log.charge(&account.trace_label(), &message.to_string()) {
-            self.at_level(Level::Error, message);
-        }
+        self.log.for_account(Some(account.trace_label().as_str()), Level::Error, message);
     }
 
     /// Logs that the connection was created, with the host if it was dialed.

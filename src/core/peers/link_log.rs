@@ -9,22 +9,47 @@ use parser::redact::redact_connect;
 use std::fmt;
 use std::sync::Arc;
 
+/// Notices up to this length are charged to no account: thousands of its leafnodes may connect at
+/// once. Only a peer's text makes one longer.
+const MAX_FREE_NOTICE_BYTES: usize = 512;
+
 /// Writes lines with the label of a link, from any thread.
 #[derive(Clone)]
 pub struct LinkLog {
     server: Arc<ServerCore>,
     label: ConnectionLabel,
+    /// The account whose budget the lines take, if the peer is a tenant.
+    account: Option<Arc<str>>,
 }
 
 impl LinkLog {
     /// The log of the connection with that label.
     pub fn new(server: Arc<ServerCore>, label: ConnectionLabel) -> LinkLog {
-        LinkLog { server, label }
+        LinkLog { server, label, account: None }
+    }
+
+    /// Charges further lines to an account.
+    pub fn charge_to(&mut self, account: &str) {
+        self.account = Some(account.into());
     }
 
     /// Writes a line.
     pub fn at_level(&self, level: Level, message: fmt::Arguments<'_>) {
+        self.for_account(self.account.as_deref(), level, message);
+    }
+
+    /// Writes a line, within the budget of the account that has caused it, if one has.
+    pub fn for_account(&self, account: Option<&str>, level: Level, message: fmt::Arguments<'_>) {
         let log = &self.server.log;
+        if let Some(account) = account
+            && matches!(level, Level::Notice | Level::Warn | Level::Error)
+        {
+            let text = message.to_string();
+            let is_free = level == Level::Notice && text.len() <= MAX_FREE_NOTICE_BYTES;
+            if !is_free && !log.charge(account, &text) {
+                return;
+            }
+        }
         if level != Level::Debug || log.debug_enabled() {
             log.about(level, &self.label.about(), format_args!("{} - {message}", self.label));
         }

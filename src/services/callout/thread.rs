@@ -478,7 +478,9 @@ impl Thread {
 
     fn report_refusal(&mut self, pending: &Pending, refusal: &Refusal) {
         let server = self.server();
-        log_warn!(server.log, "{}", refusal.text);
+        if server.log.charge(&pending.account.trace_label(), &refusal.text) {
+            log_warn!(server.log, "{}", refusal.text);
+        }
         if let Some(system) = server.events() {
             let Pending { ask, account, .. } = pending;
             system.refused_in_account(&ask.client, account, &refusal.text);

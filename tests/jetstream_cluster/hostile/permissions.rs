@@ -196,6 +196,18 @@ fn a_restricted_leafnode_does_not_keep_its_rules_from_before_read_permissions() 
     assert!(!publishes(&server, Role::Spoke, "wholes", "old.x"));
 }
 
+#[test]
+fn the_texts_of_a_leafnode_take_the_log_budget_of_its_account() {
+    let store = tempfile::tempdir().expect("a directory");
+    let server = Server::start(&config(&store, false));
+    let connect = json!({ "user": "narrow", "pass": "p", "domain": "x".repeat(9_000) });
+    let is_spent = (0..1_000).any(|_| {
+        leafnode(&server, &connect).sync();
+        server.log_lines().iter().any(|line| line.ends_with("account \"A\": too many"))
+    });
+    assert!(is_spent);
+}
+
 /// The list was searched for each subject of a request, which held a reactor for seconds.
 #[test]
 fn the_deny_list_of_a_user_does_not_hold_a_reactor() {

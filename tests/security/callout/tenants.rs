@@ -76,3 +76,19 @@ fn a_response_overtakes_the_costly_ones_of_another_account() {
     let first = server.wait_for_log("verdict of ");
     assert!(first.contains("verdict of V"), "{first}");
 }
+
+#[test]
+fn the_refusals_of_a_service_take_the_log_budget_of_its_account() {
+    let (hostile, user) = tenant("A");
+    let server = start(&[&hostile]);
+    let mut refusing = service(&server, &hostile, &user);
+    let reason = "x".repeat(9_000);
+    let is_spent = (0..1_000).any(|_| {
+        let _waiting = begin_login(&server, &hostile);
+        let requested = refusing.next();
+        refusing.refuse(&requested, &reason);
+        let lines = server.log_lines();
+        lines.iter().any(|line| line.ends_with(": too many"))
+    });
+    assert!(is_spent);
+}

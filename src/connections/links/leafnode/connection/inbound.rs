@@ -237,6 +237,7 @@ impl Leaf {
             return;
         };
 
+        self.link_state.log.charge_to(&account.trace_label());
         self.permissions.clone_from(&permissions);
         if let Some(time) = user.and_then(|user| user.token.as_ref()?.valid_for) {
             io.arm(TIMER_EXPIRY, millis(time));
