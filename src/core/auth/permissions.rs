@@ -17,19 +17,20 @@ use crate::base::config::options::auth::{
     Permissions as Configured, ResponsePermission, SubjectPermission,
 };
 use crate::base::config::text::quote;
+use ::sublist::permission_list::{Entry, List, MAX_STEPS, check_entries};
 use ::sublist::subject::{
-    Tokenized, is_subset_match, is_valid_literal_subject, is_valid_subject, subject_has_wildcard,
-    subjects_overlap,
+    Tokenized, is_subset_match, is_valid_subject, subject_has_wildcard, subjects_overlap,
 };
 use ::sublist::{Matches, Sublist, steps};
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 /// Comparing a subject with so many bytes of an entry counts as one of the [`steps`].
 const BYTES_PER_STEP: usize = 8;
-/// The [`steps`] for comparing a new subscription with the deny list. One MQTT packet or one change
-/// of permissions has thousands checked.
-const MAX_SUBSCRIPTION_STEPS: usize = 4096;
+/// The [`steps`] after which a filter, or a request with many, counts as denied. Each
+/// wildcard can search a whole deny list.
+pub(super) const MAX_READ_STEPS: usize = 1_000_000;
 
 /// An entry of a list: a subject, for subscriptions perhaps with a queue group.
 struct PermissionEntry {
@@ -70,7 +71,7 @@ impl Entries {
         let filter = subject_has_wildcard(subject).then(|| Tokenized::new(subject));
         let covers = |entry: &Arc<PermissionEntry>| {
             filter.as_ref().is_none_or(|filter| {
-                steps::add(steps_to_compare(&entry.subject));
+                steps::add(1 + entry.subject.len() / BYTES_PER_STEP);
                 filter.is_subset_of(&entry.subject)
             })
         };
@@ -94,11 +95,6 @@ impl Entries {
     }
 }
 
-/// The [`steps`] of comparing an entry with a [`Tokenized`] subject.
-fn steps_to_compare(entry: &[u8]) -> usize {
-    1 + entry.len() / BYTES_PER_STEP
-}
-
 /// Whether a queue group is the one of an entry, which may have wildcards.
 fn queue_matches(queue: &[u8], entry: &[u8]) -> bool {
     queue == entry || (subject_has_wildcard(entry) && is_subset_match(queue, entry))
@@ -114,10 +110,12 @@ pub struct Permissions {
     subscribe_allow: Option<Entries>,
     subscribe_deny: Option<Entries>,
     /// The subjects of `subscribe_deny`, for finding subscriptions that overlap them.
-    denied_subjects: Vec<Box<[u8]>>,
+    denied_subjects: List,
     responses: Option<ResponsePermission>,
     /// The configuration that these permissions were compiled from.
     configured: Configured,
+    /// See [`Permissions::excess`].
+    excess: Option<&'static str>,
 }
 
 /// The subjects that JetStream and what is built on it use.
@@ -155,9 +153,10 @@ impl Permissions {
             added_denials: Vec::new(),
             subscribe_allow: None,
             subscribe_deny: None,
-            denied_subjects: Vec::new(),
+            denied_subjects: List::default(),
             responses: configured.responses,
             configured: configured.clone(),
+            excess: None,
         };
         if let Some(publish) = &configured.publish {
             permissions.compile_publish(publish, &mut errors);
@@ -174,10 +173,27 @@ impl Permissions {
         self.configured.publish.get_or_insert_default().deny.push(subject.to_owned());
     }
 
+    /// Compiles the permissions of a JWT, which a tenant writes. If a list exceeds a limit, they
+    /// allow nothing and have an [`excess`](Permissions::excess).
+    pub fn of_claims(claimed: &Configured) -> Permissions {
+        let Err(excess) = check_limits(claimed) else { return Permissions::compile(claimed).0 };
+
+        let denied = Some(SubjectPermission { allow: None, deny: vec![">".to_owned()] });
+        let nothing = Configured { publish: denied.clone(), subscribe: denied, responses: None };
+        Permissions { excess: Some(excess), ..Permissions::compile(&nothing).0 }
+    }
+
+    /// What a list of the claims has too much of. Their users are refused.
+    pub fn excess(&self) -> Option<&'static str> {
+        self.excess
+    }
+
     fn compile_publish(&mut self, publish: &SubjectPermission, errors: &mut Vec<String>) {
         if let Some(allow) = &publish.allow {
             let entries = Entries::new();
-            for text in allow {
+            // These entries are not split, so white space is part of their subjects.
+            let mut seen = HashSet::new();
+            for text in allow.iter().filter(|&text| seen.insert(text)) {
                 if insert(&entries, text.as_bytes(), None).is_err() {
                     errors.push(format!("invalid publish subject {}", quote(text)));
                 }
@@ -187,7 +203,7 @@ impl Permissions {
 
         if !publish.deny.is_empty() {
             let entries = Entries::new();
-            for text in &publish.deny {
+            for text in distinct(&publish.deny) {
                 let subject = match split(text) {
                     Ok((subject, queue)) => {
                         if queue.is_some() {
@@ -214,9 +230,9 @@ impl Permissions {
     }
 
     fn compile_subscribe(&mut self, subscribe: &SubjectPermission, errors: &mut Vec<String>) {
-        let mut compile = |texts: &[String], what: &str, subjects: &mut Vec<Box<[u8]>>| {
+        let mut compile = |texts: &[String], what: &str, subjects: &mut Vec<String>| {
             let entries = Entries::new();
-            for text in texts {
+            for text in distinct(texts) {
                 let (subject, queue) = match split(text) {
                     Ok(parts) => parts,
                     Err(error) => {
@@ -228,14 +244,16 @@ impl Permissions {
                     errors.push(format!("invalid subscribe {what} subject {}", quote(text)));
                     continue;
                 }
-                subjects.push(subject.as_bytes().into());
+                subjects.push(subject.to_owned());
             }
             (!texts.is_empty()).then_some(entries)
         };
 
         let allow = subscribe.allow.as_deref().unwrap_or_default();
         self.subscribe_allow = compile(allow, "allow", &mut Vec::new());
-        self.subscribe_deny = compile(&subscribe.deny, "deny", &mut self.denied_subjects);
+        let mut denied = Vec::new();
+        self.subscribe_deny = compile(&subscribe.deny, "deny", &mut denied);
+        self.denied_subjects = List::new(&denied);
     }
 
     /// Whether publishing is restricted at all.
@@ -290,15 +308,7 @@ impl Permissions {
     }
 
     fn overlaps_denied(&self, filter: &[u8]) -> bool {
-        let Some(deny) = &self.subscribe_deny else { return false };
-        if is_valid_literal_subject(filter) {
-            return deny.0.has_interest(filter);
-        }
-        let filter = Tokenized::new(filter);
-        self.denied_subjects.iter().any(|denied| {
-            steps::add(steps_to_compare(denied));
-            filter.overlaps(denied)
-        })
+        self.denied_subjects.may_overlap(filter, MAX_READ_STEPS, |_| true)
     }
 
     /// Whether subscribing is restricted at all.
@@ -312,18 +322,11 @@ impl Permissions {
         self.subscribe_deny.as_ref().is_some_and(|deny| deny.deny(subject, queue))
     }
 
-    /// Whether a subscription that was accepted can still match denied messages. With a long deny
-    /// list that is assumed, so each message is checked.
+    /// Whether a subscription that was accepted can still match denied messages, or it would take
+    /// long to rule that out.
     pub fn reaches_denied(&self, subject: &[u8], has_queue: bool) -> bool {
-        if !has_queue && !subject_has_wildcard(subject) {
-            return false;
-        }
-        let subject = Tokenized::new(subject);
-        let mut spent = 0;
-        self.denied_subjects.iter().any(|denied| {
-            spent += steps_to_compare(denied);
-            spent > MAX_SUBSCRIPTION_STEPS || subject.collides_with(denied)
-        })
+        (has_queue || subject_has_wildcard(subject))
+            && self.denied_subjects.may_overlap(subject, MAX_STEPS, |_| true)
     }
 
     /// The limits for publishing to the reply subjects of received messages.
@@ -347,6 +350,34 @@ fn widest_reading(filter: &[u8]) -> Cow<'_, [u8]> {
         tokens.push(if token.contains(&b'*') { b"*" } else { token });
     }
     Cow::Owned(tokens.join(&b'.'))
+}
+
+/// Checks each list, read as [`Permissions::compile`] reads it. The error says what one has too much
+/// of.
+fn check_limits(claimed: &Configured) -> Result<(), &'static str> {
+    fn entry((subject, queue): (&str, Option<&str>)) -> Entry {
+        Entry { subject: subject.as_bytes().into(), queue: queue.map(|it| it.as_bytes().into()) }
+    }
+    fn entries(texts: &[String]) -> Vec<Entry> {
+        texts.iter().filter_map(|text| split(text).ok()).map(entry).collect()
+    }
+
+    if let Some(publish) = &claimed.publish {
+        let allow = publish.allow.iter().flatten().map(|text| entry((text.as_str(), None)));
+        check_entries(&allow.collect::<Vec<Entry>>())?;
+        check_entries(&entries(&publish.deny))?;
+    }
+    if let Some(subscribe) = &claimed.subscribe {
+        check_entries(&entries(subscribe.allow.as_deref().unwrap_or_default()))?;
+        check_entries(&entries(&subscribe.deny))?;
+    }
+    Ok(())
+}
+
+/// The entries of a list without repetitions, each of which every match would copy.
+fn distinct(texts: &[String]) -> impl Iterator<Item = &String> {
+    let mut seen = HashSet::new();
+    texts.iter().filter(move |&text| seen.insert(text.trim()))
 }
 
 fn insert(entries: &Entries, subject: &[u8], queue: Option<&str>) -> Result<(), ()> {

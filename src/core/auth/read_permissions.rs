@@ -6,7 +6,7 @@
 //! refuses JSON that two servers could read differently: repeated keys, keys that are not in lower
 //! case, and several values in one body.
 
-use super::permissions::Permissions;
+use super::permissions::{MAX_READ_STEPS, Permissions};
 use ::sublist::steps;
 use jetstream::api::decode::decode;
 use jetstream::api::requests::CreateConsumerRequest;
@@ -22,9 +22,6 @@ use std::collections::BTreeMap;
 
 /// Longer requests are refused unread, because reading them holds up a reactor.
 const MAX_BODY_BYTES: usize = jetstream::api::limits::MAX_REQUEST_BYTES;
-/// After so many [`steps`], a request with further subjects is refused. A tenant chooses both the
-/// subjects and the lists that they are compared with.
-const MAX_STEPS: usize = 1_000_000;
 /// The API's `err_code` for a bad request, the closest one that clients know.
 const BAD_REQUEST: u16 = 10003;
 const EVERYTHING: &str = ">";
@@ -242,17 +239,17 @@ fn check_call(
 fn may_read(permissions: &Permissions, subjects: &[String]) -> Result<(), String> {
     let mut total = 0;
     for subject in subjects.iter().map(|s| if s.is_empty() { EVERYTHING } else { s }) {
-        if total > MAX_STEPS {
-            return Err("too many subjects to check".to_owned());
+        if total > MAX_READ_STEPS {
+            return Err("too many subjects to compare with the permissions".to_owned());
         }
         let (spent, is_allowed) = steps::of(|| permissions.may_read(subject.as_bytes()));
+        total += spent;
         if !is_allowed {
             return Err(match subject {
                 EVERYTHING => "no right to read all subjects; name those to read".to_owned(),
                 _ => format!("no right to read {}", shown(subject)),
             });
         }
-        total += spent;
     }
     Ok(())
 }
@@ -471,6 +468,21 @@ mod tests {
     }
 
     #[test]
+    fn a_request_does_not_search_a_long_deny_list_for_each_of_its_subjects() {
+        let deny = (0..2_000).map(|n| format!("a.{n}.secret")).collect();
+        let subscribe = Some(SubjectPermission { allow: None, deny });
+        let permissions =
+            Permissions::of_claims(&Configured { subscribe, ..Configured::default() });
+        let cheap: Vec<String> = (0..10_000).map(|n| format!("a.{n}.open.*")).collect();
+        let costly: Vec<String> = (0..10_000).map(|n| format!("a.*.{n}")).collect();
+
+        assert_eq!(may_read(&permissions, &cheap), Ok(()));
+        assert_eq!(may_read(&permissions, &costly[..10]), Ok(()));
+        assert!(may_read(&permissions, &costly).is_err_and(|it| it.starts_with("too many")));
+        assert!(!permissions.may_read(b"a.1999.*"));
+    }
+
+    #[test]
     fn requests_are_allowed_by_what_they_read() {
         const CONSUMER: &str = "CONSUMER.CREATE.S";
         const GET: &str = "DIRECT.GET.S";
@@ -541,25 +553,6 @@ mod tests {
                 assert_eq!(check(true).is_ok(), allowed, "{subject} {body}");
                 assert_eq!(check(false), Ok(()), "{subject} {body}");
             }
-        }
-    }
-
-    #[test]
-    fn the_check_of_a_request_takes_a_bounded_number_of_steps() {
-        let long = "x".repeat(200);
-        let deny: Vec<String> = (0..1_000).map(|n| format!("a.{n}.{long}")).collect();
-        let subscribe = Some(SubjectPermission { allow: None, deny });
-        let permissions =
-            Permissions::compile(&Configured { subscribe, ..Configured::default() }).0;
-        for (subject, count, allowed) in
-            [("a.b.c", 10_000, true), ("a.b.*", 10, true), ("a.b.*", 10_000, false)]
-        {
-            let subjects = vec![subject; count];
-            let body = serde_json::json!({ "multi_last": subjects }).to_string();
-            let message = request("$JS.API.DIRECT.GET.S", &body);
-            let (spent, checked) = steps::of(|| check(&permissions, true, message));
-            assert_eq!(checked.is_ok(), allowed, "{count} of {subject}");
-            assert!(spent < 2 * MAX_STEPS);
         }
     }
 

@@ -222,7 +222,7 @@ fn the_deny_list_of_a_user_does_not_hold_a_reactor() {
 
     for (role, verb) in [(Role::Client, "PUB"), (Role::Spoke, "LMSG")] {
         let mut wire = login(&server, role, "costly");
-        for (subject, arrives) in [("a.b.c", true), ("a.b.*", false)] {
+        for (subject, arrives) in [("a.b.c", true), ("a.*.c", false)] {
             let subjects = vec![subject; 10_000];
             let body = json!({ "multi_last": subjects }).to_string();
             let size = body.len();

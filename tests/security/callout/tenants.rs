@@ -42,7 +42,7 @@ fn a_response_overtakes_the_costly_ones_of_another_account() {
     let (victim, victim_user) = tenant("V");
     let signer = KeyPair::new_account();
     let mut template = UserPermissions::unlimited();
-    let subject = ["{{tag(a)}}.{{tag(b)}}", &".*.a".repeat(20)].concat();
+    let subject = ["{{tag(a)}}.{{tag(b)}}", &".*.a".repeat(14)].concat();
     template.permissions.publish.deny = Some(vec![subject]);
     let key = signer.public_key();
     let scope = Scope { key, role: "r".to_owned(), template, description: String::new() };

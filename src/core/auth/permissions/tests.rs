@@ -169,16 +169,12 @@ fn wide_subscriptions_reach_into_denied_subjects() {
 }
 
 #[test]
-fn a_long_deny_list_is_searched_neither_for_a_literal_nor_for_a_subscription() {
-    let denied: Vec<String> = (0..5_000).map(|n| format!("a.{n}.* group")).collect();
-    let p = subscribing(&[], &denied.iter().map(String::as_str).collect::<Vec<_>>());
-    for (subject, allowed) in [("a.x.y", true), ("a.4999.y", false)] {
-        let (spent, may_read) = steps::of(|| p.may_read(subject.as_bytes()));
-        assert_eq!(may_read, allowed);
-        assert!(spent < 100, "{spent}");
-    }
-    assert!(p.may_read(b"a.x.*") && !p.may_read(b"*.4999.y"));
-    assert!(p.reaches_denied(b"b.*", false) && !p.reaches_denied(b"b", false));
+fn comparing_a_filter_with_the_entries_that_match_it_counts_its_steps() {
+    let long = "x".repeat(8_000);
+    let p = subscribing(&[format!("{long}.*").as_str()], &[]);
+    let check = |last: &str| steps::of(|| p.may_read(format!("{long}.{last}").as_bytes()));
+    assert!(matches!(check("a"), (0..1_000, true)));
+    assert!(matches!(check(">"), (1_000.., false)));
 }
 
 #[test]
@@ -284,4 +280,29 @@ fn a_leafnode_may_subscribe_to_and_get_what_a_client_may() {
             }
         }
     }
+}
+
+#[test]
+fn claims_with_a_list_beyond_the_limits_allow_nothing() {
+    let mixed = |n: usize| format!("{n:010b}z").replace('0', "a.").replace('1', "*.");
+    let costly: Vec<String> = (0..1_024).map(mixed).collect();
+    let long: Vec<String> = (0..2_000).map(|n| format!("site.{n}.*.>")).collect();
+    for (list, is_refused) in [(costly, true), (long, false)] {
+        let allowing = SubjectPermission { allow: Some(list.clone()), deny: Vec::new() };
+        for lists in [allowing, SubjectPermission { allow: None, deny: list }] {
+            for (publish, subscribe) in [(Some(lists.clone()), None), (None, Some(lists))] {
+                let p = Permissions::of_claims(&Configured { publish, subscribe, responses: None });
+                assert_eq!(p.excess().is_some(), is_refused);
+                assert_eq!(p.may_publish(b"x") || p.may_subscribe(b"x", b""), !is_refused);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_repeated_entry_is_matched_once() {
+    let p = subscribing(&[], &["a.*", "a.*", " a.*", "a.*\t"]);
+    let mut matches = Matches::new();
+    p.subscribe_deny.as_ref().expect("a list").0.match_into(b"a.b", &mut matches);
+    assert_eq!(matches.plain().len(), 1);
 }
