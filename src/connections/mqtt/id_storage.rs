@@ -1,13 +1,15 @@
 //! How a connection resumes, stores and releases the [held ids](super::held_ids) of its session.
 //!
 //! Every write expects the sequence of the one before it. Of two connections that both believe to
-//! have the session, only one can therefore give out ids; the other one fails.
+//! have the session, only one can therefore give out ids; the other one fails. A refused write is
+//! repeated once, expecting no ids at all: they may have been purged.
 //!
 //! A kill leaves ids in the stream whose messages are complete. Nothing tells them from ids that
 //! the client holds of messages that are gone, so both stay in use until a PUBREL is answered.
 
-use super::api::{self, ApiResponse, Failure};
+use super::api::{self, ApiResponse, Failure, code};
 use super::connection::{Connection, ReactorContext, TIMER_UNCLAIMED};
+use super::deliveries::Deliveries;
 use super::held_ids::{AckFloors, StoredIds};
 use super::publish::send;
 use super::receiver::IDS_STORED;
@@ -43,20 +45,39 @@ impl Connection {
 
     /// Begins the write that deferred packets wait for.
     pub(super) fn store_ids(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
+        self.write_ids(context, io, Deliveries::begin_write);
+    }
+
+    fn write_ids(
+        &mut self,
+        context: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        encode: fn(&mut Deliveries) -> Vec<u8>,
+    ) {
         let (Some(session), Some(sequence)) = (self.session.clone(), self.ids_sequence) else {
             return;
         };
-        let body = session.deliveries().begin_write();
+        let body = encode(&mut session.deliveries());
         let subject = self.mapped(context, session.hash.held_ids_subject(self.domain()));
         let reply = self.reply(io, IDS_STORED, 0);
         self.request(context, io, &subject, &reply, &api::expect_last(sequence), &body);
     }
 
     /// Handles the response to [`Connection::store_ids`].
-    pub(super) fn ids_stored(&mut self, io: &mut Io<'_>, response: Result<ApiResponse, Failure>) {
+    pub(super) fn ids_stored(
+        &mut self,
+        context: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        response: Result<ApiResponse, Failure>,
+    ) {
+        let has_expected_ids = self.ids_sequence.is_some_and(|sequence| sequence > 0);
         let sequence = match response.map(|response| response.seq) {
             Ok(Some(sequence)) => sequence,
             Ok(None) => return self.cannot_store(io, "packet ids: invalid pub ack response"),
+            Err(failure) if has_expected_ids && failure.is(code::WRONG_LAST_SEQUENCE) => {
+                self.ids_sequence = Some(0);
+                return self.write_ids(context, io, |deliveries| deliveries.repeat_write());
+            }
             Err(failure) => return self.cannot_store(io, &format!("packet ids: {failure}")),
         };
         if let (Some(session), Some(expected)) = (&self.session, &mut self.ids_sequence) {

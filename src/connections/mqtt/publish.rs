@@ -748,7 +748,7 @@ impl Connection {
         }
         let response = ApiResponse::read(response);
         if what == IDS_STORED {
-            return self.ids_stored(io, response);
+            return self.ids_stored(context, io, response);
         }
         if what == RETAINED {
             if let Err(failure) = response {

@@ -132,6 +132,24 @@ fn messages_with_qos_2_keep_their_packet_ids_over_a_reconnect_and_a_kill() {
 }
 
 #[test]
+fn a_subscriber_with_qos_2_outlasts_a_purge_of_its_packet_ids() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.subscribe(&[("t", 2)]);
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    let mut nats = server.client("\"headers\":true");
+    nats.reply_to_pings();
+    nats.send("SUB purged 1\r\n");
+    for payload in ["first", "second", "third"] {
+        publisher.publish("t", 2, false, payload);
+        assert_eq!(device.receive().brief(), ("t", payload, 2));
+        nats.send("PUB $JS.API.STREAM.PURGE.$MQTT_sess purged 0\r\n\r\n");
+        let (_, response) = nats.message();
+        assert!(String::from_utf8_lossy(&response).contains("\"success\":true"));
+    }
+}
+
+#[test]
 fn the_held_packet_id_of_an_ended_subscription_is_released() {
     let server = start("ack_wait: 1h", "");
     let mut device = Device::connect(&server, &Hello::new("device"));

@@ -235,7 +235,7 @@ impl Flow {
                 }
             },
             Purpose::LoadIds => match response {
-                Ok(response) => self.loaded_ids(response),
+                Ok(response) => self.loaded_ids(response, context),
                 Err(failure) if failure.is(code::NO_MESSAGE) => {}
                 Err(failure) => self.fail(format!("loading packet ids: {failure}")),
             },
@@ -321,15 +321,19 @@ impl Flow {
         }
     }
 
-    fn loaded_ids(&mut self, response: ApiResponse) {
+    fn loaded_ids(&mut self, response: ApiResponse, context: &mut SessionContext) {
         let Some(message) = response.message else {
             return self.fail("loading packet ids: invalid answer".to_owned());
         };
         let sequence = message.seq;
-        match HeldIds::decode(&message.payload()) {
-            Some(ids) => self.ids = StoredIds { ids, sequence },
-            None => self.fail(format!("invalid packet ids at sequence {sequence}")),
-        }
+        let ids = HeldIds::decode(&message.payload()).unwrap_or_else(|| {
+            // The session resumes like one of a Go server. A refusal would last until a clean
+            // start, which discards all its messages.
+            let text = format!("Ignoring invalid packet ids at sequence {sequence} of {SESSIONS}");
+            context.effect(Effect::Log(super::Level::Warn, text));
+            HeldIds::default()
+        });
+        self.ids = StoredIds { ids, sequence };
     }
 
     /// Resumes the job, all of whose requests are answered.

@@ -1368,13 +1368,14 @@ fn held_ids_last_as_long_as_their_session() {
 }
 
 #[test]
-fn a_session_is_not_resumed_without_its_held_ids() {
+fn invalid_held_ids_do_not_lock_a_client_out() {
     let (mut world, _) = with_held_id();
     world.streams.store(&IdHash::of("sub").held_ids_subject(""), b"", b"damaged");
+    let sequence = world.streams.sequence;
     world.connect(2, "sub", false);
-    assert!(matches!(world.last(), Outcome::Failed(text) if text.contains("invalid packet ids")));
-    world.connect(3, "sub", true);
-    assert!(!world.present().0);
+    let Outcome::Connected { present: true, ids, .. } = world.last() else { panic!("not resumed") };
+    assert_eq!(ids, StoredIds { ids: HeldIds::default(), sequence });
+    assert!(world.log.iter().any(|line| line.contains("invalid packet ids")));
 }
 
 #[test]
