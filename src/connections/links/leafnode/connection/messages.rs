@@ -1,6 +1,7 @@
 //! Subscriptions and messages received from a leafnode peer.
 
 use super::*;
+use crate::connections::in_turn;
 use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::{OwnedMessage, reaches_consumer_leader};
 use crate::core::internal::{Outgoing, Publisher};
@@ -254,8 +255,9 @@ impl LinkInput for Leaf {
             return self.shared.limited_warn(text, format_args!("{text} {quoted}"));
         }
 
-        let check =
-            |of: &Permissions| requests::check_request(of, established.checks_reads, &message);
+        let check = |of: &Permissions| {
+            in_turn(io, || requests::check_request(of, established.checks_reads, &message))
+        };
         let confined = match self.permissions.as_deref().map_or(Ok(None), check) {
             Ok(confined) => confined,
             Err(refusal) => {
