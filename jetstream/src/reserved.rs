@@ -3,9 +3,16 @@
 //! Invariant: a message is checked where it enters an account, under the subject that it has after
 //! mappings and imports. Routes and gateways carry only what their servers have checked.
 //!
-//! `$JSC.` and `$SYS.` need no rule: servers take requests on them only in the system account.
+//! Permissions do not apply to reply subjects and destinations, and whoever sends there has its own
+//! rights. So neither may be a subject on which a message is a command.
+//!
+//! `$JSC.` and the rest of `$SYS.` need no rule: servers take commands on them only in the system
+//! account.
 
 use crate::api::subjects::is_dead_letter_reply;
+
+/// Where servers ask an authorization service about a login.
+pub const AUTH_CALLOUT: &str = "$SYS.REQ.USER.AUTH";
 
 /// JetStream's replies to MQTT sessions, their staged messages, and their stored PUBRELs.
 const MQTT_STATE: [&[u8]; 3] = [b"$MQTT.JSA.", b"$MQTT.qos2.in.", b"$MQTT.out."];
@@ -48,12 +55,11 @@ impl Rule {
         use Sender::{Client, Leafnode, OnBehalf, Server, SystemClient};
         const ALL: &[Sender] = &[Client, SystemClient, Leafnode, OnBehalf, Server];
         const NO_CLIENT: &[Sender] = &[Leafnode, OnBehalf, Server];
-        let is_below = |prefix: &[u8]| subject.len() > prefix.len() && subject.starts_with(prefix);
 
         if subject.starts_with(b"$NRG.") {
             // The entries of RAFT groups name accounts, and subjects of the system account.
             Some(Rule { publish: &[SystemClient, Server], reply: &[SystemClient, Server] })
-        } else if is_below(b"_GR_.") {
+        } else if has_routing_prefix(subject) {
             // The next server removes this routing prefix, and does not check what is left.
             Some(Rule { publish: &[Server], reply: &[Server] })
         } else if is_dead_letter_reply(subject)
@@ -62,8 +68,15 @@ impl Rule {
             // A stream's acknowledgement of a dead letter removes the original. An MQTT connection
             // acts on its state with the rights of its own user.
             Some(Rule { publish: NO_CLIENT, reply: NO_CLIENT })
-        } else if is_below(b"$JS.ACK.") || subject.starts_with(b"_R_.") {
-            // These reply subjects mark a delivery, and a request of another account.
+        } else if is_api(subject)
+            || is_below(subject, b"$JS.EVENT.")
+            || subject == AUTH_CALLOUT.as_bytes()
+        {
+            // An empty answer would delete a stream, and a stored one could be any request.
+            Some(Rule { publish: ALL, reply: &[] })
+        } else if is_below(subject, b"$JS.") || subject.starts_with(b"_R_.") {
+            // These reply subjects mark a delivery, flow control, a chunk of a snapshot, and a
+            // request of another account.
             Some(Rule { publish: ALL, reply: NO_CLIENT })
         } else {
             None
@@ -85,9 +98,64 @@ impl Sender {
     }
 }
 
+/// Whether a consumer, a snapshot or a republish must not send to this subject. Mirrors and sources
+/// have deliver subjects below `$JS.`, so only parts of that are reserved.
+pub fn is_reserved_destination(subject: &[u8]) -> bool {
+    if let Some(rest) = subject.strip_prefix(b"$JS.") {
+        let first = rest.split(|byte| *byte == b'.').next();
+        return matches!(first, Some(b"ACK" | b"FC" | b"EVENT" | b"SNAPSHOT")) || is_api(subject);
+    }
+    has_routing_prefix(subject)
+        || subject.starts_with(b"_R_.")
+        || subject == AUTH_CALLOUT.as_bytes()
+}
+
+/// Whether this is a subject of the JetStream API, with or without a domain.
+#[inline]
+pub fn is_api(subject: &[u8]) -> bool {
+    let Some(rest) = subject.strip_prefix(b"$JS.") else { return false };
+    let mut tokens = rest.split(|byte| *byte == b'.');
+    match tokens.next() {
+        Some(b"API") => true,
+        // The next token is the name of a stream, which may be `API`.
+        Some(b"ACK" | b"FC") => false,
+        _ => matches!(tokens.next(), Some(b"API")),
+    }
+}
+
+/// Whether a message that JetStream sends with this reply subject is a request: that of a mirror or
+/// source, or one that it passes on. All its other messages may go where a tenant has said.
+#[inline]
+pub fn is_jetstream_request(reply: &[u8]) -> bool {
+    !reply.is_empty() && !reply.starts_with(b"$JS.")
+}
+
+/// Go servers also remove `$GR.`, the older form.
+fn has_routing_prefix(subject: &[u8]) -> bool {
+    is_below(subject, b"_GR_.") || is_below(subject, b"$GR.")
+}
+
+#[inline]
+fn is_below(subject: &[u8], prefix: &[u8]) -> bool {
+    subject.len() > prefix.len() && subject.starts_with(prefix)
+}
+
 #[cfg(test)]
 mod tests {
     use super::Sender::*;
+    use super::is_reserved_destination;
+
+    #[test]
+    fn no_destination_is_a_command() {
+        let reserved = "$JS.API $JS.API.INFO $JS.hub.API.$KV.b.k $JS.ACK.x $JS.FC.x $JS.EVENT.x \
+                        $JS.SNAPSHOT.RESTORE.x _R_.x _GR_.x $GR.x $SYS.REQ.USER.AUTH";
+        let free = "a $JS.M.x $JS.S.x $JS.APIx $JS.a.b.API.x $JSC.R.x $KV.b.k $MQTT.sub.x $GR";
+        for (subjects, expected) in [(reserved, true), (free, false)] {
+            for subject in subjects.split(' ') {
+                assert_eq!(is_reserved_destination(subject.as_bytes()), expected, "{subject}");
+            }
+        }
+    }
 
     #[test]
     fn each_internal_subject_has_its_senders() {
@@ -97,7 +165,16 @@ mod tests {
             ("$NRG.P.group", "-y--y", "-y--y"),
             ("_GR_.aaaaaa.bbbbbb.a", "----y", "----y"),
             ("$JS.DL.1.2", "--yyy", "--yyy"),
-            ("$JS.DL.API.INFO", "yyyyy", "yyyyy"),
+            ("$GR.aaaa.a", "----y", "----y"),
+            ("$JS.DL.API.INFO", "yyyyy", "-----"),
+            ("$JS.API.STREAM.DELETE.S", "yyyyy", "-----"),
+            ("$JS.EVENT.ADVISORY.API", "yyyyy", "-----"),
+            ("$SYS.REQ.USER.AUTH", "yyyyy", "-----"),
+            ("$JS.ACK.API.c", "yyyyy", "--yyy"),
+            ("$JS.FC.API.c.x", "yyyyy", "--yyy"),
+            ("$JS.SNAPSHOT.ACK.S.x", "yyyyy", "--yyy"),
+            ("$JS.M.x", "yyyyy", "--yyy"),
+            ("$JSC.R.x", "yyyyy", "yyyyy"),
             ("$JS.ACK.S.c", "yyyyy", "--yyy"),
             ("$MQTT.JSA.server.ML.1", "--yyy", "--yyy"),
             ("$MQTT.qos2.in.id.1", "--yyy", "--yyy"),

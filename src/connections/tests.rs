@@ -324,6 +324,47 @@ fn a_hub_that_stops_withdraws_its_domain_and_waits_for_a_round_trip() {
     assert_eq!(all_done.try_recv(), Err(TryRecvError::Disconnected));
 }
 
+/// The empty status of a pull deleted the stream that its reply subject named.
+#[test]
+fn no_answer_reaches_the_api_under_any_name() {
+    let mut rig = Rig::new(
+        r#"accounts {
+          V { users: [{ user: v, password: p }], exports: [{ service: "$JS.API.>" }, { service: echo }] }
+          A { users: [{ user: a, password: p }], imports: [
+            { service: { account: V, subject: "$JS.API.>" }, to: "v.>" }
+            { service: { account: V, subject: echo } }
+          ] }
+        }"#,
+    );
+    let [victim, tenant] = ["v", "a"].map(|user| {
+        let login = format!("CONNECT {{\"user\":\"{user}\",\"pass\":\"p\",\"verbose\":false}}\r\n");
+        rig.connect(Listener::Client, &(login + "SUB $JS.API.> 1\r\n"))
+    });
+
+    let core = rig.server.core().clone();
+    let account = core.account("A").expect("configured");
+    let shard = internal::Client::new(&core, Kind::JetStream, &account, &Inbox::new());
+    let mut publisher = Publisher::new(core);
+    for (subject, api) in [("$JS.API.STREAM.DELETE.S", tenant), ("v.STREAM.DELETE.S", victim)] {
+        for (reply, arrives) in [("", false), ("$JS.FC.S.c.x", false), ("$JSC.R.x", true)] {
+            let message = Outgoing {
+                subject: subject.as_bytes(),
+                reply: reply.as_bytes(),
+                ..Outgoing::default()
+            };
+            publisher.publish(&shard, &message);
+            publisher.hand_over();
+            assert_eq!(rig.ask(api, "").contains("DELETE"), arrives, "{subject} {reply}");
+        }
+    }
+
+    rig.ask(victim, "SUB echo 2\r\n");
+    rig.ask(tenant, "PUB echo v.STREAM.DELETE.S 0\r\n\r\n");
+    let request = rig.ask(victim, "");
+    let reply = request.split(' ').find(|word| word.starts_with("_R_.")).expect("a request");
+    assert!(!rig.ask(victim, &format!("PUB {reply} 0\r\n\r\n")).contains("DELETE"));
+}
+
 #[test]
 fn an_imported_pull_identifies_its_inbox_without_naming_it() {
     let mut rig = Rig::new(

@@ -79,8 +79,7 @@ fn lists_and_monitoring_show_all_shards_also_after_their_number_has_changed() {
     }
 }
 
-/// A reply goes to whatever reply subject the client names. One shard's reply must not be another
-/// one's request: the client may have no permission to send that.
+/// The client may have no permission to send the request that its reply subject names.
 #[test]
 fn an_answer_of_the_api_is_no_request_to_another_shard() {
     let store = tempfile::tempdir().unwrap();
@@ -91,6 +90,8 @@ fn an_answer_of_the_api_is_no_request_to_another_shard() {
         api(&mut wire, &format!("STREAM.CREATE.{name}"), &config);
         request(&mut wire, &name, "x");
         wire.send(format!("PUB $JS.API.STREAM.INFO.S00 $JS.API.STREAM.PURGE.{name} 0\r\n\r\n"));
+        let reply = format!("$JS.API.STREAM.PURGE.{name}");
+        wire.expect_error(&format!("Permissions Violation for Publish with Reply of \"{reply}\""));
     }
     api(&mut wire, "STREAM.INFO.S00", "");
     let list = api(&mut wire, "STREAM.LIST", "");

@@ -20,6 +20,7 @@ use crate::config::StreamConfig;
 use crate::consumer::config::request;
 use crate::consumer::config::validate::is_valid_group;
 use crate::headers;
+use crate::reserved::is_reserved_destination;
 use crate::spelling::{CONSUMER_KEYS, STREAM_KEYS, mistaken_extension};
 use crate::stream::GetRequest;
 use crate::util::time::DateTime;
@@ -275,7 +276,8 @@ fn parse_for_stream(
         StreamCall::Snapshot => {
             let requested = body.required()?.read::<SnapshotRequest>(&shapes::SNAPSHOT_REQUEST);
             Command::Snapshot(requested.and_then(|requested| {
-                let is_valid = is_valid_publish_subject(requested.deliver_subject.as_bytes());
+                let to = requested.deliver_subject.as_bytes();
+                let is_valid = is_valid_publish_subject(to) && !is_reserved_destination(to);
                 require(is_valid, ErrorKind::SnapshotDeliverSubjectInvalid).map(|()| requested)
             }))
         }

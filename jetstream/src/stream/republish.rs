@@ -6,7 +6,7 @@ use super::message::Outbound;
 use crate::config::{RePublish, StreamConfig};
 use crate::headers;
 use crate::quote::quote;
-use crate::reserved::Sender;
+use crate::reserved::{Sender, is_reserved_destination};
 use crate::store::Stored;
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
@@ -62,7 +62,10 @@ impl Stream {
             }
             other => other.ok()?,
         };
-        if !is_valid_publish_subject(&destination) || !Sender::Client.may_publish(&destination) {
+        if !is_valid_publish_subject(&destination)
+            || !Sender::Client.may_publish(&destination)
+            || is_reserved_destination(&destination)
+        {
             self.warn(format!(
                 "Stream '{} > {}' suppressing republish with invalid subject {}",
                 self.context.account,

@@ -173,7 +173,7 @@ impl Client {
 
     /// Whether the user may publish a trace to that subject.
     fn may_publish_trace(&mut self, to: &[u8]) -> bool {
-        if self.is_reserved_subject(to) || to.starts_with(b"$GR.") {
+        if self.is_reserved_subject(to) {
             return false;
         }
         self.permissions.as_mut().is_none_or(|check| check.allows(&self.shared, to))

@@ -55,7 +55,6 @@ impl LinkState {
         let allowed = |to: &str| {
             let to = to.as_bytes();
             server.client_sender(account).may_publish(to)
-                && !to.starts_with(b"$GR.")
                 && (!is_relayed || to.starts_with(b"_R_."))
                 && may_publish(to)
         };

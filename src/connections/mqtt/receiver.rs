@@ -23,8 +23,9 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use bytes::Bytes;
 use eventloop::Stager;
+use jetstream::reserved::Sender;
 use parser::mqtt::encode::{self, PublishHead, put_properties};
-use parser::mqtt::topic::from_subject;
+use parser::mqtt::topic::{from_subject, to_subject};
 use parser::mqtt::{PacketId, Property, QoS, Version, packet_type};
 use smallvec::SmallVec;
 use std::any::Any;
@@ -221,7 +222,12 @@ impl Outgoing<'_> {
             own.push(Property::SubscriptionIdentifier(self.identifier));
         }
         let reply = std::str::from_utf8(self.reply).ok().filter(|reply| !reply.is_empty());
-        let topic = reply.map(from_subject).or_else(|| message::response_topic(self.header));
+        let topic = reply.map(from_subject).or_else(|| {
+            // Any publisher can write this header, past the check of its reply subject.
+            message::response_topic(self.header).filter(|topic| {
+                to_subject(topic).is_ok_and(|it| Sender::Client.may_use_reply(it.as_bytes()))
+            })
+        });
         own.extend(topic.as_deref().map(Property::ResponseTopic));
         if message::is_plain(self.header) {
             return put_properties(out, &own);

@@ -103,7 +103,7 @@ pub enum Outcome {
 }
 
 /// Where requests are published.
-pub(crate) const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
+pub(crate) const SUBJECT: &str = jetstream::reserved::AUTH_CALLOUT;
 
 /// Asks authorization services about connections.
 pub trait Callouts: Send + Sync {

@@ -18,7 +18,7 @@ use ::sublist::Subscription as _;
 use eventloop::Stager;
 use jetstream::consumer::subjects::is_pull;
 use jetstream::headers::RELAYED_TO_SYSTEM;
-use jetstream::reserved::Sender;
+use jetstream::reserved::{Sender, is_jetstream_request, is_reserved_destination};
 use jetstream::stream::Reach;
 use jetstream::stream::sourcing::names::short_hash;
 use parser::compat::json_write;
@@ -42,6 +42,8 @@ pub(super) struct Hop {
     export: Arc<ServiceExport>,
     share: bool,
     info: Option<ClientInfo>,
+    /// The message is the service's response, on a subject that the requester chose.
+    is_response: bool,
     /// The message was stored for MQTT sessions in that account.
     pub(super) is_stored: bool,
 }
@@ -183,6 +185,14 @@ impl Fanout {
             }
         }
 
+        // Under the name that this import gives it, a reserved subject passes for a reply subject.
+        if self.is_answer(origin, message)
+            && is_reserved_destination(&subject)
+            && !is_reserved_destination(message.routed_by())
+        {
+            return false;
+        }
+
         let published;
         let message = if !message.is_delivery()
             || expects_delivery(import, &importer, &message.routed_to(&subject))
@@ -266,6 +276,7 @@ impl Fanout {
             export: import.export.clone(),
             share: self.hops.first().map_or(import.share, |first| first.share),
             info: info.clone(),
+            is_response: false,
             is_stored,
         };
 
@@ -438,7 +449,13 @@ impl Fanout {
             ..*message
         };
         let crossing = crossing.routed_to(reply);
-        let hop = Hop { export: export.clone(), share: false, info: None, is_stored: false };
+        let hop = Hop {
+            export: export.clone(),
+            share: false,
+            info: None,
+            is_response: true,
+            is_stored: false,
+        };
         // The requestor may be connected to any server, wherever the response came from.
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
         let origin = &Origin { redirected, identified: false, ..*origin };
@@ -455,6 +472,12 @@ impl Fanout {
             responses.renew(subject, Instant::now());
         }
         any
+    }
+
+    /// Whether the message goes to a reply subject or destination, which no permissions have checked.
+    fn is_answer(&self, origin: &Origin<'_>, message: &Message<'_>) -> bool {
+        (origin.kind == Kind::JetStream && !is_jetstream_request(message.reply))
+            || self.hops.iter().any(|hop| hop.is_response)
     }
 
     fn went_through(&self, export: &Arc<ServiceExport>) -> bool {

@@ -9,7 +9,7 @@ use crate::core::peers::link::Link;
 use crate::core::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
-use jetstream::reserved::Sender;
+use jetstream::reserved::{Sender, is_api, is_jetstream_request};
 use parser::line::has_no_separator;
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -126,7 +126,12 @@ impl Publisher {
             return false;
         }
         let routed = route.unwrap_or(subject);
-        if !sender.may_publish(routed) && !self.server.is_system_account(account) {
+        // Other kinds of server let such reply subjects in, and have stored such deliver subjects.
+        let answers_to_api =
+            is_api(routed) && origin.kind == Kind::JetStream && !is_jetstream_request(reply);
+        if (answers_to_api || !sender.may_publish(routed))
+            && !self.server.is_system_account(account)
+        {
             self.warn_not_sent(account, "its subject is reserved for servers");
             return false;
         }

@@ -186,7 +186,7 @@ fn reserved_subjects_are_refused_and_dropped() {
         client.expect_error(&format!("Permissions Violation for Publish to \"{subject}\""));
         server.wait_for_log(&format!("Publish Violation - Subject \"{subject}\""));
     }
-    for reply in ["_R_.x", "_R_.", "$JS.ACK.x", "_GR_.x"] {
+    for reply in ["_R_.x", "_R_.", "$JS.ACK.x", "$JS.API.INFO", "$JS.x", "_GR_.x", "$GR.x"] {
         client.send(format!("PUB foo {reply} 2\r\nno\r\n"));
         client
             .expect_error(&format!("Permissions Violation for Publish with Reply of \"{reply}\""));
@@ -199,7 +199,7 @@ fn reserved_subjects_are_refused_and_dropped() {
         client.expect("+OK\r\n");
         all.expect(format!("MSG {subject} 1 2\r\nok\r\n"));
     }
-    for reply in ["$JS.ACK.", "_GR_.", "_R_", "_INBOX.x", "$JS.ACK"] {
+    for reply in ["$JS.", "_GR_.", "_R_", "_INBOX.x", "$JS", "$JSC.R.x"] {
         client.send(format!("PUB foo {reply} 2\r\nok\r\n"));
         client.expect("+OK\r\n");
         all.expect(format!("MSG foo 1 {reply} 2\r\nok\r\n"));

@@ -284,3 +284,18 @@ fn a_forbidden_qos_2_message_is_refused_before_it_is_staged() {
         assert_eq!(device.expect(0x70)[..3], [0, 9, 0x92], "{topic}");
     }
 }
+
+#[test]
+fn a_header_gives_a_device_no_reserved_response_topic() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]));
+    device.subscribe(&[("t", 0)]);
+    let mut publisher = server.client(r#""headers":true"#);
+    for (topic, is_shown) in [("answers/to/this", true), ("$JS/API/STREAM/DELETE/S", false)] {
+        let header = format!("NATS/1.0\r\nNmqtt-Response-Topic:{topic}\r\n\r\n");
+        let size = header.len();
+        publisher.send(format!("HPUB t {size} {size}\r\n{header}\r\n"));
+        let properties = device.receive().properties;
+        assert_eq!(String::from_utf8_lossy(&properties).contains(topic), is_shown, "{topic}");
+    }
+}

@@ -27,12 +27,13 @@ const DELETE: &str = "$JS.hub.API.STREAM.DELETE.S";
 enum May {
     All,
     Nobody,
-    /// The permissions of a leafnode name the subject before the account's mappings.
+    /// The permissions of a leafnode name the subject before the account's mappings, and its
+    /// JetStream has reply subjects that no client has.
     Leafnodes,
     LeafnodesWithoutReadPermissions,
 }
 
-/// The user, the subject, and whose message arrives.
+/// The user, the subject with its reply subject if it has one, and whose message arrives.
 const PUBLISHES: &[(&str, &str, May)] = &[
     ("narrow", "ok.x", May::All),
     ("narrow", "secret.x", May::Nobody),
@@ -42,6 +43,15 @@ const PUBLISHES: &[(&str, &str, May)] = &[
     ("narrow", "_GR_.aaaaaa.bbbbbb._R_.a.b", May::Nobody),
     ("narrow", "$LDS.x", May::Nobody),
     ("narrow", "$MQTT.msgs.secret.x", May::Nobody),
+    ("narrow", "ok.x $JSC.R.x", May::All),
+    ("narrow", "ok.x $JS.FC.S.c.x", May::Leafnodes),
+    ("narrow", "ok.x $JS.SNAPSHOT.ACK.S.x.1", May::Leafnodes),
+    ("narrow", "ok.x $JS.API.STREAM.DELETE.S", May::Nobody),
+    ("narrow", "ok.x $JS.hub.API.STREAM.DELETE.S", May::Nobody),
+    ("narrow", "ok.x _GR_.aaaaaa.bbbbbb.$JS.API.STREAM.DELETE.S", May::Nobody),
+    ("narrow", "ok.x $GR.aaaa.$JS.API.STREAM.DELETE.S", May::Nobody),
+    ("narrow", "ok.x $SYS.REQ.USER.AUTH", May::Nobody),
+    ("owner", "ok.x $JS.API.STREAM.DELETE.S", May::Nobody),
     ("replies", ACK, May::All),
     ("replies", "$JS.ACK.T.c.1.1.1.1.0", May::Nobody),
     ("replies", "_R_.a.b", May::All),

@@ -7,6 +7,7 @@ use crate::config::{
 };
 use crate::duration;
 use crate::overlaps::Subjects;
+use crate::reserved::is_reserved_destination;
 use crate::stream::config::{MAX_COMPARED_SUBJECT_BYTES, is_valid_asset_name};
 use sublist::subject;
 
@@ -65,7 +66,7 @@ pub fn check(
     }
 
     if config.is_push() {
-        check_push(config, stream)?;
+        check_push(config, stream, recovering)?;
     } else {
         check_pull(config, stream, limits)?;
     }
@@ -163,10 +164,15 @@ fn check_acks_by_flow_control(config: &ConsumerConfig) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn check_push(config: &ConsumerConfig, stream: &StreamConfig) -> Result<(), ApiError> {
+fn check_push(
+    config: &ConsumerConfig,
+    stream: &StreamConfig,
+    recovering: bool,
+) -> Result<(), ApiError> {
     let deliver = config.deliver_subject.as_bytes();
     refuse_if!(!subject::subject_is_literal(deliver), ConsumerDeliverToWildcards);
     refuse_if!(!subject::is_valid_subject(deliver), ConsumerInvalidDeliverSubject);
+    refuse_if!(!recovering && is_reserved_destination(deliver), ConsumerInvalidDeliverSubject);
     // Between servers, these share a line with the stored subject and the ack subject.
     let length = deliver.len() + config.deliver_group.len();
     refuse_if!(length > subject::MAX_SUBJECT_BYTES / 2, ConsumerInvalidDeliverSubject);

@@ -130,7 +130,10 @@ impl Stream {
         let retired = self.sourcing.retired.iter();
         consumers.extend(retired.map(|it| (it.origin.clone(), it.name.clone())));
         for (source, name) in consumers {
-            self.send_now(Outbound::plain(request::delete_subject(&source, &name), ""));
+            // Nobody reads the reply, but without a subject for it this would count as no request.
+            let prefix = request::reply_prefix_for(&source, Some(name.as_str()), &self.context);
+            let deletion = Outbound::plain(request::delete_subject(&source, &name), "");
+            self.send_now(Outbound { reply: format!("{prefix}.unread").into(), ..deletion });
         }
     }
 

@@ -418,6 +418,21 @@ fn republish_to_something_that_is_no_subject_is_suppressed() {
 }
 
 #[test]
+fn a_republished_message_is_no_command() {
+    for destination in ["$JS.API.STREAM.DELETE.S", "$JS.ACK.S.c.1.1.1.1.0"] {
+        let republish = RePublish {
+            source: "one".to_owned(),
+            destination: destination.to_owned(),
+            headers_only: false,
+        };
+        let mut bench = Bench::new(StreamConfig { republish: Some(republish), ..config(&["one"]) });
+        let message = Inbound { subject: Bytes::from_static(b"one"), ..Inbound::default() };
+        assert_eq!(bench.stream.publish(message, START), Published::Stored(sequence(1)));
+        assert!(!bench.effects().iter().any(|effect| matches!(effect, StreamEffect::Send(_))));
+    }
+}
+
+#[test]
 fn message_dropped_for_overload_is_answered_even_without_acks() {
     let mut bench = Bench::new(StreamConfig { no_ack: true, ..config(&["foo"]) });
     bench.stream.dropped(&Bytes::new());

@@ -129,7 +129,8 @@ impl Way {
             }
             Way::Push => {
                 consumer["deliver_subject"] = to.into();
-                client.create_consumer("W", consumer);
+                client
+                    .api("CONSUMER.CREATE.W.c", json!({ "stream_name": "W", "config": consumer }));
             }
             Way::DeadLetter => {
                 consumer["metadata"] = json!({ "dead_letter_subject": to });
