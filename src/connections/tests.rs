@@ -366,6 +366,23 @@ fn no_answer_reaches_the_api_under_any_name() {
 }
 
 #[test]
+fn a_hub_that_stops_ends_a_pull_only_for_its_sender() {
+    let mut rig = Rig::new("leafnodes { port: 1 }");
+    let bystander = rig.client("SUB jobs.* 1\r\n");
+    let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\",\"headers\":true}\r\n");
+    rig.ask(leaf, "LS+ jobs.own\r\n");
+    assert!(rig.server.core().lifetime.begin_shutdown());
+
+    let body = r#"{"batch":3,"expires":30000000000,"idle_heartbeat":1000000000}"#;
+    let size = body.len();
+    for (reply, is_ended) in [("jobs.own", true), ("jobs.other", false)] {
+        let pull = format!("LMSG $JS.API.CONSUMER.MSG.NEXT.S.c {reply} {size}\r\n{body}\r\n");
+        assert_eq!(rig.ask(leaf, &pull).contains("409 Server Shutdown"), is_ended, "{reply}");
+        assert_eq!(rig.ask(bystander, ""), "", "{reply}");
+    }
+}
+
+#[test]
 fn an_imported_pull_identifies_its_inbox_without_naming_it() {
     let mut rig = Rig::new(
         r#"accounts {

@@ -304,6 +304,7 @@ fn a_leafnode_ends_the_pulls_that_its_hub_has_missed_or_forgotten() {
         worker.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
         let next = worker.api_subject("CONSUMER.MSG.NEXT.S.c");
         let pull = br#"{"batch":3,"expires":600000000000,"idle_heartbeat":300000000000}"#;
+        let mut bystander = leaf.client(0);
 
         if restarts {
             worker.send(&next, "work", &[], pull);
@@ -314,7 +315,11 @@ fn a_leafnode_ends_the_pulls_that_its_hub_has_missed_or_forgotten() {
         } else {
             link.cut();
             leaf.wait_for_monitor(0, "/leafz", json!({ "leafnodes": 0 }));
-            worker.send(&next, "work", &[], pull);
+            // The worker may have no permission to publish on its reply subjects.
+            for reply in ["jobs", "work"] {
+                bystander.subscribe(reply);
+                worker.send(&next, reply, &[], pull);
+            }
             assert_eq!(worker.next_message().status(), Some(503));
             link.heal();
         }
@@ -325,6 +330,10 @@ fn a_leafnode_ends_the_pulls_that_its_hub_has_missed_or_forgotten() {
         assert_eq!(worker.next_message().status(), Some(408));
         hub.client(0).publish("S", "job");
         assert_eq!(worker.fetch("S", "c").text(), "job");
+
+        bystander.subscribe("last");
+        bystander.send("last", "", &[], b"");
+        assert_eq!(bystander.next_message().subject, "last");
     });
 }
 

@@ -6,6 +6,9 @@
 //!
 //! Invariant: only requests that are known to wait at no consumer are parked. A client that is told
 //! of the end of any other would keep one request too many open from then on.
+//!
+//! Invariant: a client may name any reply subject, so the end of its request goes only to its own
+//! subscription. It is published only where the hub has published a status before.
 
 use super::Account;
 use crate::core::subscription::Subscription;
@@ -45,6 +48,8 @@ struct Parked {
     wanted: Wanted,
     /// It ends when a `fetch` gives up, or when the client reconnects and so pulls by itself.
     inbox: Weak<Subscription>,
+    /// Other subscriptions to the reply subject must get nothing.
+    is_private: bool,
     until: Instant,
 }
 
@@ -73,22 +78,32 @@ impl Account {
         self.hub_pulls.has_any.load(Ordering::Relaxed)
     }
 
-    /// Parks a request. If there is no room, its client has to miss its heartbeats.
-    pub(crate) fn park_hub_pull(&self, reply: &[u8], wanted: Wanted, now: Instant) {
+    /// Parks a request. If there is no room, its client has to miss its heartbeats. `own` is the
+    /// requester's subscription, which only the status of a hub does not tell.
+    pub(crate) fn park_hub_pull(
+        &self,
+        reply: &[u8],
+        own: Option<&Arc<Subscription>>,
+        wanted: Wanted,
+        now: Instant,
+    ) {
         if reply.len() > MAX_REPLY_BYTES {
             return;
         }
-        let mut matches: Matches<Arc<Subscription>> = Matches::new();
-        self.sublist().match_into(reply, &mut matches);
-        // A wildcard of the hub may match too, and ends with its connection.
-        let nearest = matches.plain().iter().min_by_key(|it| it.link().is_some());
-        let Some(inbox) = nearest.map(Arc::downgrade) else { return };
+        let nearest = || {
+            let mut matches: Matches<Arc<Subscription>> = Matches::new();
+            self.sublist().match_into(reply, &mut matches);
+            // A wildcard of the hub may match too, and ends with its connection.
+            matches.plain().iter().min_by_key(|it| it.link().is_some()).map(Arc::downgrade)
+        };
+        let Some(inbox) = own.map(Arc::downgrade).or_else(nearest) else { return };
 
         self.hub_pulls.change(now, |all| {
             if let Some(parked) = all.get_mut(reply).filter(|it| it.is_awaited(now)) {
                 parked.wanted.include(wanted);
             } else if all.len() < MAX_PARKED {
-                let parked = Parked { wanted, inbox, until: now + MAX_WAIT };
+                let parked =
+                    Parked { wanted, inbox, is_private: own.is_some(), until: now + MAX_WAIT };
                 all.insert(Bytes::copy_from_slice(reply), parked);
             }
         });
@@ -103,17 +118,26 @@ impl Account {
     pub(crate) fn follow_hub_status(&self, subject: &[u8], header: &[u8]) {
         if header.starts_with(b"NATS/1.0 409 Server Shutdown") {
             // The status itself tells the client what was left.
-            self.park_hub_pull(subject, Wanted::default(), Instant::now());
+            self.park_hub_pull(subject, None, Wanted::default(), Instant::now());
         } else if header.starts_with(b"NATS/1.0 409 Leadership Change") {
             self.forget_hub_pulls(subject, Instant::now());
         }
     }
 
-    /// Takes the requests whose clients still wait. The caller must end them.
-    pub(crate) fn take_hub_pulls(&self, now: Instant) -> Vec<OpenPull> {
+    /// Takes the requests whose clients still wait. The caller must end them: on the subscription
+    /// that comes with one, or else on its reply subject.
+    pub(crate) fn take_hub_pulls(
+        &self,
+        now: Instant,
+    ) -> Vec<(OpenPull, Option<Arc<Subscription>>)> {
         let all = self.hub_pulls.change(now, std::mem::take);
         let awaited = all.into_iter().filter(|(_, parked)| parked.is_awaited(now));
-        awaited.map(|(reply, parked)| OpenPull { reply, wanted: Some(parked.wanted) }).collect()
+        let pulls = awaited.filter_map(|(reply, parked)| {
+            let inbox = parked.inbox.upgrade()?;
+            let pull = OpenPull { reply, wanted: Some(parked.wanted) };
+            Some((pull, parked.is_private.then_some(inbox)))
+        });
+        pulls.collect()
     }
 }
 
@@ -139,7 +163,7 @@ mod tests {
         subscribe(&account, "r.*");
         let fetch = subscribe(&account, "fetch");
         for reply in ["r.twice", "r.twice", "r.pulls", "r.told", "fetch", "nobody"] {
-            account.park_hub_pull(reply.as_bytes(), ONE, now);
+            account.park_hub_pull(reply.as_bytes(), None, ONE, now);
         }
         fetch.close();
         account.forget_hub_pulls(b"r.pulls", now);
@@ -150,7 +174,8 @@ mod tests {
             OpenPull { reply: "r.stopped".into(), wanted: Some(Wanted::default()) },
             OpenPull { reply: "r.twice".into(), wanted: Some(Wanted { messages: 2, bytes: 20 }) },
         ];
-        assert_eq!(account.take_hub_pulls(now), expected);
+        let taken: Vec<OpenPull> = account.take_hub_pulls(now).into_iter().map(|it| it.0).collect();
+        assert_eq!(taken, expected);
         assert!(!account.has_hub_pulls());
     }
 
@@ -161,7 +186,7 @@ mod tests {
             let now = Instant::now();
             subscribe(&account, "r.*");
             for number in 0..=MAX_PARKED {
-                account.park_hub_pull(format!("r.{number}").as_bytes(), ONE, now);
+                account.park_hub_pull(format!("r.{number}").as_bytes(), None, ONE, now);
             }
             assert_eq!(account.take_hub_pulls(now + away).len(), expected);
         }

@@ -12,7 +12,6 @@ use ::sublist::{Matches, Subscription as _};
 use eventloop::Stager;
 use jetstream::consumer::Wanted;
 use jetstream::consumer::subjects::{ANY_ADDRESS, address, is_pull};
-use jetstream::reserved::Sender;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -87,14 +86,50 @@ impl Fanout {
 
         stager.charge(reply.len() + body.len());
         let Some(wanted) = Wanted::of_counted_pull(body) else { return };
-        if !is_too_late {
-            account.park_hub_pull(reply, wanted, Instant::now());
-        } else if Sender::OnBehalf.may_publish(reply) {
-            let owned = OwnedMessage::new(wanted.shutdown_status().as_bytes(), b"");
-            let status = owned.message(reply, b"");
-            let from = Origin { kind: Kind::JetStream, ..Origin::client(0, true) };
-            self.deliver(stager, account, &from, &status, &mut || owned.payload());
+        let mut matches: Matches<Arc<Subscription>> = Matches::new();
+        account.sublist().match_into(reply, &mut matches);
+        let Some(inbox) = matches.plain().iter().find(|it| is_of_connection(it, origin.id)) else {
+            return;
+        };
+
+        if is_too_late {
+            self.send_status(stager, account, inbox, reply, wanted.shutdown_status().as_bytes());
+        } else {
+            account.park_hub_pull(reply, Some(inbox), wanted, Instant::now());
         }
+    }
+
+    /// Sends a status to one subscription of a client or link, and to no other that matches.
+    pub(crate) fn send_status(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        inbox: &Arc<Subscription>,
+        subject: &[u8],
+        header: &[u8],
+    ) {
+        let owned = OwnedMessage::new(header, b"");
+        let status = owned.message(subject, b"");
+        let from = Origin { kind: Kind::JetStream, ..Origin::client(0, true) };
+        let mut share = || owned.payload();
+        match &inbox.to {
+            Destination::Client(client) => {
+                self.serve_client(stager, account, inbox, client, &from, &status, &mut share);
+            }
+            Destination::Link(remote) => {
+                self.forward_to(stager, account, &from, &status, (&remote.link, &[]), &mut share);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Whether the NATS client or the link with this id has made the subscription.
+fn is_of_connection(subscription: &Subscription, id: u64) -> bool {
+    match &subscription.to {
+        Destination::Client(client) => client.cid == id,
+        Destination::Link(remote) => remote.link.id == id,
+        _ => false,
     }
 }
 

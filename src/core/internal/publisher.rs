@@ -7,6 +7,7 @@ use crate::core::account::{Account, TrafficBatch};
 use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject};
 use crate::core::peers::link::Link;
 use crate::core::server::ServerCore;
+use crate::core::subscription::Subscription;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
 use jetstream::reserved::{Sender, is_api, is_jetstream_request};
@@ -109,6 +110,19 @@ impl Publisher {
         self.send(account, origin, Sender::OnBehalf, None, message, None)
     }
 
+    /// Sends a status to one subscription of a client or link, and to no other that matches.
+    pub(crate) fn send_status(
+        &mut self,
+        account: &Arc<Account>,
+        inbox: &Arc<Subscription>,
+        subject: &[u8],
+        header: &[u8],
+    ) {
+        self.fanout.trace = self.server.log.trace_enabled();
+        self.fanout.send_status(&mut self.stager, account, inbox, subject, header);
+        self.finish_message(account);
+    }
+
     fn send(
         &mut self,
         account: &Arc<Account>,
@@ -181,7 +195,13 @@ impl Publisher {
         self.fanout.trace = self.server.log.trace_enabled();
         let stager = &mut self.stager;
         let delivered = self.fanout.deliver_reply(stager, account, origin, &message, &mut share);
+        self.finish_message(account);
+        delivered.any
+    }
 
+    /// Counts the deliveries of a message, and hands over if much is staged.
+    #[inline]
+    fn finish_message(&mut self, account: &Arc<Account>) {
         let (batch, elsewhere) = self.fanout.take_traffic();
         self.elsewhere.add(&elsewhere);
         match self.traffic.iter_mut().find(|(known, _)| Arc::ptr_eq(known, account)) {
@@ -192,7 +212,6 @@ impl Publisher {
         if self.stager.staged_bytes() >= eventloop::STAGING_BUDGET_BYTES {
             self.hand_over();
         }
-        delivered.any
     }
 
     #[cold]

@@ -67,8 +67,11 @@ impl Leaf {
 
         let mut publisher = Publisher::new(self.link_state.server.core().clone());
         let from = Origin { kind: Kind::JetStream, ..Origin::client(0, true) };
-        for pull in pulls {
+        for (pull, inbox) in pulls {
             Unserved::interrupted_pull(pull).forward(Duration::ZERO, |it| {
+                if let Some(inbox) = &inbox {
+                    return publisher.send_status(account, inbox, it.to, it.header);
+                }
                 let status = Outgoing { subject: it.to, header: it.header, ..Outgoing::default() };
                 publisher.publish_in(account, &from, &status);
             });
