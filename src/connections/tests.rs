@@ -383,6 +383,28 @@ fn a_hub_that_stops_ends_a_pull_only_for_its_sender() {
 }
 
 #[test]
+fn a_leafnode_that_is_a_user_cannot_ask_the_authorization_service() {
+    let issuer = nkeys::KeyPair::new_account().public_key();
+    for (own_login, may) in [("", false), ("authorization { user: a, password: p }", true)] {
+        let mut rig = Rig::new(&format!(
+            "leafnodes {{\n port: 1\n {own_login}\n }}\n\
+             authorization {{\n users: [{{ user: a, password: p }}]\n\
+             auth_callout {{ issuer: {issuer}, auth_users: [a] }}\n }}"
+        ));
+        let login = "CONNECT {\"user\":\"a\",\"pass\":\"p\"}\r\n";
+        let service = rig.connect(Listener::Client, login);
+        let leaf = rig.connect(Listener::Leaf, login);
+        rig.ask(service, "SUB $SYS.REQ.USER.AUTH 1\r\nSUB other 2\r\n");
+
+        let told = rig.ask(leaf, "LMSG $SYS.REQ.USER.AUTH r 0\r\n\r\nLMSG other 0\r\n\r\n");
+        assert!(may || !told.contains("USER.AUTH"), "{told}");
+        let got = rig.ask(service, "");
+        assert!(got.contains("MSG other"), "{got}");
+        assert_eq!(got.contains("USER.AUTH"), may, "{got}");
+    }
+}
+
+#[test]
 fn an_imported_pull_identifies_its_inbox_without_naming_it() {
     let mut rig = Rig::new(
         r#"accounts {

@@ -113,11 +113,8 @@ impl Client {
     /// Replaces the connection's permissions.
     pub(super) fn set_permissions(&mut self, permissions: Option<&Arc<Permissions>>) {
         let server = &self.shared.server;
-        let configured = server.authenticator();
-        let beside_service = configured.callout_account() == Some(self.account.name.as_str())
-            || self.account.trust().is_some_and(|trust| trust.external.is_some());
         // Only the server may publish auth callout requests.
-        let own = beside_service.then(|| {
+        let own = server.has_callout_service(&self.account).then(|| {
             let configured = permissions.map(|permissions| permissions.configured().clone());
             let mut configured = configured.unwrap_or_default();
             let publish = configured.publish.get_or_insert_default();

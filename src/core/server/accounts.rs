@@ -37,6 +37,12 @@ impl ServerCore {
         if self.is_system_account(account) { Sender::SystemClient } else { Sender::Client }
     }
 
+    /// Whether an authorization service listens in the account. Only servers may ask it.
+    pub(crate) fn has_callout_service(&self, account: &Account) -> bool {
+        self.authenticator().callout_account() == Some(account.name.as_str())
+            || account.trust().is_some_and(|trust| trust.external.is_some())
+    }
+
     /// All accounts.
     pub fn accounts(&self) -> Vec<Arc<Account>> {
         self.accounts.all()

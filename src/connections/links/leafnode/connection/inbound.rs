@@ -284,6 +284,9 @@ impl Leaf {
 
         let mut rules =
             rules::Rules::of_acceptor(publish.as_ref(), subscribe.as_ref(), &connect.deny_pub);
+        if !self.may_request_callouts(&account) {
+            rules.told.deny([callout::SUBJECT]);
+        }
         self.is_strict = options.read_permissions;
         if self.is_strict {
             rules.restrict_mqtt();
@@ -305,6 +308,12 @@ impl Leaf {
         self.link_state.rules.connect_pending = false;
         self.bind(io, bound, &connect.domain);
         self.replace_others();
+    }
+
+    /// Whether the peer may publish auth callout requests. A user may not, as on the client port. A
+    /// dialed hub, and a peer with the leafnode block's own credentials, are no users.
+    pub(super) fn may_request_callouts(&self, account: &Account) -> bool {
+        !self.login.has_begun() || !self.link_state.server.core().has_callout_service(account)
     }
 
     /// Closes older connections of the same leafnode after it has reconnected.

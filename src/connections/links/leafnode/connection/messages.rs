@@ -245,6 +245,11 @@ impl LinkInput for Leaf {
             return self.shared.limited_warn(text, format_args!("{text}"));
         }
 
+        let to = routed_reply(message.routed_by()).map_or(message.routed_by(), |way| way.subject);
+        if to == callout::SUBJECT.as_bytes() && !self.may_request_callouts(account) {
+            return self.drop_forbidden(to);
+        }
+
         // Whoever answers publishes on the reply subject with its own rights. The deliveries of the
         // peer's own consumers need no permission for theirs.
         if self.permissions.is_some()

@@ -42,7 +42,7 @@ use crate::core::account::{Account, Mapped, Mappings};
 use crate::core::auth::login::{Login, LoginStep, LoginTrigger};
 use crate::core::auth::password::{self, Check};
 use crate::core::auth::permissions::Permissions;
-use crate::core::auth::{Denial, User, delivery_filter, verify_signature};
+use crate::core::auth::{Denial, User, callout, delivery_filter, verify_signature};
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
 use crate::core::peers::ClientShared;
 use crate::core::peers::filter;
