@@ -172,6 +172,17 @@ mod tests {
         );
     }
 
+    /// A leafnode that repeats another's subject makes that one leave.
+    #[test]
+    fn isolated_leafnodes_do_not_get_the_loop_detection_subjects_of_others() {
+        let counts = Counts { leafs: 1, routed: 1, ..Counts::default() };
+        for hub in [true, false] {
+            for origin in ["edge", "other"] {
+                assert!(!told(&mut encoder(hub, true), sub("$LDS.x", origin), counts, 0, false).1);
+            }
+        }
+    }
+
     #[test]
     fn nobody_is_told_of_its_own_subscriptions() {
         let mut hub = encoder(true, false);
