@@ -68,8 +68,11 @@ impl Leaf {
 
         let mut publisher = Publisher::new(self.link_state.server.core().clone());
         let from = Origin { kind: Kind::JetStream, ..Origin::client(0, true) };
-        for pull in pulls {
+        for (pull, inbox) in pulls {
             Unserved::interrupted_pull(pull).forward(Duration::ZERO, |it| {
+                if let Some(inbox) = &inbox {
+                    return publisher.send_status(account, inbox, it.to, it.header);
+                }
                 let status = Outgoing { subject: it.to, header: it.header, ..Outgoing::default() };
                 publisher.publish_in(account, &from, &status);
             });
@@ -241,6 +244,11 @@ impl LinkInput for Leaf {
             // The link stays: a wildcard subscription here draws the peer's own RAFT messages.
             let text = "Message dropped: its subject or reply subject is reserved for servers";
             return self.shared.limited_warn(text, format_args!("{text}"));
+        }
+
+        let to = routed_reply(message.routed_by()).map_or(message.routed_by(), |way| way.subject);
+        if to == callout::SUBJECT.as_bytes() && !self.may_request_callouts(account) {
+            return self.drop_forbidden(to);
         }
 
         // Whoever answers publishes on the reply subject with its own rights. The deliveries of the
