@@ -261,7 +261,7 @@ pub enum MigrationAction {
     Wait(&'static str, String),
     /// Take a snapshot of the state.
     Snapshot,
-    /// Read the leader's copy of the stream, which is about to be the only one.
+    /// Read the leader's copy of the stream, which is the only one or is about to be.
     Verify,
     /// Propose this server as a member.
     Add(PeerId),

@@ -204,6 +204,10 @@ impl Store for LeasedStore {
         self.store.with(|store| store.set_replicated(is_replica));
     }
 
+    fn lost_between(&mut self, first: u64, last: u64) -> Vec<u64> {
+        self.store.with(|store| store.lost_between(first, last)).unwrap_or_default()
+    }
+
     fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {
         self.store.with(|store| store.forget_lost(first, last));
     }

@@ -622,6 +622,11 @@ pub trait Store: Send {
         Ok(0)
     }
 
+    /// The sequences from `first` to `last` whose messages are lost, lowest first.
+    fn lost_between(&mut self, _first: u64, _last: u64) -> Vec<u64> {
+        Vec::new()
+    }
+
     /// Counts the lost messages from `first` to `last` as deleted.
     fn forget_lost(&mut self, _first: StreamSequence, _last: StreamSequence) {}
 

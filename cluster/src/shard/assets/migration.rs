@@ -8,6 +8,7 @@
 //! Invariant: each migrating group is in the schedule once, at the earliest time that was asked
 //! for.
 
+use super::parked_pulls;
 use super::registry::{Registry, Replicated};
 use super::scale_down_marker::ScaleDownMarker;
 use super::verification::Verification;
@@ -342,10 +343,15 @@ impl Migrations {
         let has_old_server = cx.shards.view().leader.is_some_and(|leader| cx.nodes.is_old(leader))
             || cx.nodes.has_old_peer(&stream.assignment.group);
         if group.desired.is_none() && has_old_server {
-            convergence::next_without_desired_state(&view)
-        } else {
-            convergence::next(&view)
+            return convergence::next_without_desired_state(&view);
         }
+
+        let step = convergence::next(&view);
+        let is_only_copy = asset.consumer.is_none() && group.peers == [cx.own];
+        if is_only_copy && !is_verified && assigns_legacy_peer(&step, cx) {
+            return MigrationAction::Verify;
+        }
+        step
     }
 
     /// Returns the type and the text of the status that the step gives the group.
@@ -545,6 +551,20 @@ impl Migrations {
             );
         }
     }
+}
+
+/// Whether a step assigns a Go server or version 0.1. Neither tells a damaged replica what it has
+/// yet to fetch, so damage that only the copy finds would leave both waiting for each other.
+fn assigns_legacy_peer(step: &MigrationAction, cx: &ClusterContext<'_>) -> bool {
+    let MigrationAction::Ask(Reconcile { meta_peers: Some(peers), .. }) = step else {
+        return false;
+    };
+    let system = &cx.settings.system_account;
+    peers.iter().any(|peer| {
+        *peer != cx.own
+            && cx.nodes.is_online(*peer)
+            && !cx.out.has_interest(system, parked_pulls::subject(*peer).as_bytes())
+    })
 }
 
 /// Whether a peer's reply shows that it has the messages of the leader's snapshot. The leader's log

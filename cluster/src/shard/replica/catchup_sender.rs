@@ -55,7 +55,9 @@ struct CatchupSender {
     takes_headers: bool,
     /// The positions of the ids that are still to be checked for [`REMOVED_IDS`].
     ids: Range<u64>,
-    /// The replica has asked this server for a repair, leader or not.
+    /// The replica has asked this very server, leader or not.
+    is_direct: bool,
+    /// The replica has asked this very server for a repair, and is told what is lost here too.
     is_repair: bool,
     /// Readers wait for the messages.
     is_urgent: bool,
@@ -99,23 +101,28 @@ impl CatchupSenders {
         &mut self,
         subject: &str,
         message: &Incoming,
-        streams: &StreamReplicas,
+        streams: &mut StreamReplicas,
         cx: &mut ClusterContext<'_>,
     ) {
         let Ok(request) = serde_json::from_slice::<SyncRequest>(&message.payload) else { return };
-        let is_repair = subject.starts_with(repair::PREFIX);
-        let found = streams.iter().find(|(_, replica)| replica.serves(subject, &request.group));
+        let is_direct = subject.starts_with(repair::PREFIX);
+        let is_repair = is_direct && !request.removed_ids;
+        let found = streams.iter_mut().find(|(_, replica)| replica.serves(subject, &request.group));
         let Some((&group, replica)) = found else { return };
+        // After a power loss, only the leader's store is fit to be copied.
+        if message.reply.is_empty() || (is_direct && !is_repair && replica.recovers_from_loss()) {
+            return;
+        }
 
         let stream = cx.engine.stream(replica.stream());
         let stored = stream.map(|stream| stream.position().min(stream.last_sequence()));
         let ids = stream.filter(|_| request.removed_ids).map_or(0..0, Stream::id_positions);
         let applied = cx.groups.raft(group).map_or(0, |raft| raft.progress().1.0);
         // The replica asks again.
-        if stored < Some(request.last_seq.into())
-            || applied < request.min_applied
-            || message.reply.is_empty()
-        {
+        if stored < Some(request.last_seq.into()) || applied < request.min_applied {
+            if is_repair {
+                replica.decline_repair(&request, &message.reply, cx);
+            }
             return;
         }
 
@@ -139,8 +146,9 @@ impl CatchupSenders {
             takes_ranges: request.delete_ranges,
             takes_headers: request.state_headers,
             ids,
+            is_direct,
             is_repair,
-            is_urgent: is_repair || request.urgent,
+            is_urgent: is_direct || request.urgent,
             in_flight: 0,
             last_seen: cx.time,
             spent_until: cx.time,
@@ -329,7 +337,7 @@ impl CatchupSenders {
             let is_done = served.next > served.last && served.in_flight == 0;
             is_done
                 || served.last_seen + SILENT_FOR <= now
-                || !(served.is_repair
+                || !(served.is_direct
                     || streams.get(&served.group).is_some_and(StreamReplica::leads))
         };
         self.stop(is_over, cx);
@@ -360,7 +368,7 @@ impl CatchupSender {
 
     /// Whether this server's replica may still be the source.
     fn may_use(&self, replica: &StreamReplica) -> bool {
-        replica.leads() || self.is_repair
+        replica.leads() || self.is_direct
     }
 
     /// Like [`CatchupSender::next_entry`], but puts off the last entry until `header` gets the last

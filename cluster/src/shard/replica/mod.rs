@@ -500,7 +500,7 @@ impl Replicas {
                 replica.catch_up_received(message, cx.time);
             }
         } else if subject.starts_with("$JSC.SYNC.") || subject.starts_with(repair::PREFIX) {
-            self.senders.start(subject, message, &self.streams, cx);
+            self.senders.start(subject, message, &mut self.streams, cx);
         } else if subject.starts_with("$JSC.ACK.") {
             self.senders.acknowledged(subject, message, cx);
         } else {

@@ -14,11 +14,16 @@ pub(crate) fn payloads() -> Vec<String> {
 /// A stream whose messages are only in the stores: snapshots have replaced the logs.
 pub(crate) fn at_rest(config: Value) -> TestCluster {
     let mut cluster = TestCluster::with_stream(config);
+    put_to_rest(&mut cluster);
+    cluster
+}
+
+/// Publishes the [`payloads`], and waits until no cache has them.
+pub(crate) fn put_to_rest(cluster: &mut TestCluster) {
     for (n, payload) in payloads().iter().enumerate() {
         cluster.ask(0, &format!("s.{n}"), payload).expect("an acknowledgement");
     }
     cluster.seconds(130);
-    cluster
 }
 
 pub(crate) fn damage(cluster: &TestCluster, server: usize, number: usize) {

@@ -206,7 +206,7 @@ impl StreamReplica {
         self.failure.is_none()
             && self.progress.job.is_none()
             && !self.progress.is_frozen
-            && self.progress.catch_up.as_ref().is_none_or(CatchUp::has_messages)
+            && self.progress.catch_up.as_ref().is_none_or(CatchUp::has_work)
             && engine.can_apply(self.stream)
     }
 

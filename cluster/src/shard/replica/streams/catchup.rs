@@ -19,7 +19,7 @@ use super::apply::{StoreJob, awaits_blocks};
 use super::repair::{self, Repair};
 use crate::entries::stream::StreamOp;
 use crate::raft::Time;
-use crate::raft::types::Index;
+use crate::raft::types::{Index, PeerId};
 use crate::shard::replica::write_back;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::headers;
@@ -75,9 +75,14 @@ pub(crate) struct CatchUp {
     inbox: String,
     /// The last sequence that the replica needs. In a repair: 0 if replay restores the messages
     /// after its position.
-    last: StreamSequence,
+    pub(super) last: StreamSequence,
     /// Set if the replica fetches lost messages rather than those after its last one.
     repair: Option<Repair>,
+    /// The repair has nobody to ask, and goes on without a reply.
+    is_alone: bool,
+    /// A peer that has asked for a repair since the last request. It gets the next one if nobody
+    /// leads.
+    pub(super) damaged_peer: Option<PeerId>,
     /// Messages received but not yet stored.
     messages: VecDeque<Incoming>,
     bytes: usize,
@@ -96,6 +101,15 @@ impl CatchUp {
     /// Whether messages were received that do not count as stored yet.
     pub(crate) fn has_messages(&self) -> bool {
         !self.messages.is_empty() || self.has_job
+    }
+
+    /// Whether it can go on without hearing from a peer.
+    pub(super) fn has_work(&self) -> bool {
+        self.has_messages() || self.is_alone
+    }
+
+    pub(super) fn is_repair(&self) -> bool {
+        self.repair.is_some()
     }
 
     /// The leader's positions in its sources, if the next message, which decodes to `op`, ends the
@@ -133,7 +147,7 @@ pub(crate) struct SyncRequest {
     /// Our extension: the replica asks for [`SOURCE_POSITIONS`] and [`COMMIT_INDEX`].
     #[serde(default)]
     pub state_headers: bool,
-    /// Our extension: the replica asks for [`REMOVED_IDS`].
+    /// Our extension: the replica asks for [`REMOVED_IDS`], which a repair never does.
     #[serde(default)]
     pub removed_ids: bool,
     /// Our extension: readers wait for these messages, so no rate applies.
@@ -157,12 +171,17 @@ impl StreamReplica {
     ) {
         self.progress.catch_up =
             Some(CatchUp { last, repair, due: cx.time, reported: cx.time, ..CatchUp::default() });
-        if self.leads.is_some() {
+        if self.leads.is_some() && !self.repairs_alone(cx) {
             cx.step_down(self.id, None);
         }
         cx.work.stalled.insert(self.id);
         self.update_status(cx);
         self.request_catch_up(cx);
+    }
+
+    /// Whether the replica is under repair, and is the only one.
+    fn repairs_alone(&self, cx: &ClusterContext<'_>) -> bool {
+        self.repair_peers(cx).is_some_and(|peers| peers.is_empty())
     }
 
     fn report_catch_up(&self, cx: &mut ClusterContext<'_>) {
@@ -189,13 +208,15 @@ impl StreamReplica {
     pub(super) fn request_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
         self.close_inbox(cx);
         let is_urgent = self.is_catch_up_urgent(cx);
+        let is_alone = self.repairs_alone(cx);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         catch_up.is_urgent = is_urgent;
+        catch_up.is_alone = is_alone;
         let Some((stream, raft)) = cx.engine.stream(self.stream).zip(cx.groups.raft(self.id))
         else {
             return;
         };
-        if self.failure.is_some() || cx.work.inboxes.len() >= MAX_REQUESTED {
+        if is_alone || self.failure.is_some() || cx.work.inboxes.len() >= MAX_REQUESTED {
             return;
         }
 
@@ -211,6 +232,10 @@ impl StreamReplica {
             urgent: is_urgent,
         };
 
+        let system = &cx.settings.system_account;
+        let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
+        // One that is elected while it lacks messages does not subscribe.
+        let is_served = has_leader && cx.out.has_interest(system, self.sync.as_bytes());
         let mut subject = self.sync.clone();
         if let Some(repair) = &mut catch_up.repair {
             let Some((first, last)) = repair::wanted(stream, !catch_up.last.is_zero()) else {
@@ -221,7 +246,6 @@ impl StreamReplica {
             request.min_applied = cx.groups.handed_over(self.id).0;
             // A Go server answers only while it leads. Each request to a Go follower would wait for
             // its timeout.
-            let system = &cx.settings.system_account;
             let mut peers = raft.members().peers.clone();
             peers.retain(|peer| {
                 *peer != cx.own
@@ -234,17 +258,21 @@ impl StreamReplica {
             let next = peers().filter(|peer| Some(*peer) > repair.peer).min().or(peers().min());
             let leader = self.leader.filter(|leader| *leader != cx.own && repair.peer.is_none());
             repair.peer = leader.or(next);
-            if let Some(follower) = repair.peer.filter(|peer| Some(*peer) != self.leader) {
-                subject = repair::subject(follower);
+            if let Some(peer) = repair.peer
+                && (Some(peer) != self.leader || (!is_served && cx.has_extensions(peer)))
+            {
+                subject = repair::subject(peer);
                 request.group = self.group.clone();
             }
-        } else if self.leader.is_none_or(|leader| leader == cx.own) {
+        } else if let Some(peer) = catch_up.damaged_peer.take().filter(|_| !is_served) {
+            subject = repair::subject(peer);
+            request.group = self.group.clone();
+        } else if !has_leader {
             return;
         }
 
         // A Go leader subscribes a moment after its election. One of version 2.14 that moves a
         // single replica leads for only half a second at a time, so the next check must ask again.
-        let system = &cx.settings.system_account;
         let is_seen = catch_up.repair.is_some() || cx.out.has_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
 
@@ -309,7 +337,9 @@ impl StreamReplica {
 
     /// Stores the messages of one turn, as far as the write budget allows.
     fn store_batch(&mut self, cx: &mut ClusterContext<'_>) {
+        let others = self.repair_peers(cx);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
+        catch_up.is_alone = false;
         let system = &cx.settings.system_account;
         let mut left = match catch_up.repair {
             Some(_) => MAX_REPAIR_BYTES_PER_TURN,
@@ -417,12 +447,11 @@ impl StreamReplica {
         let Some(replica) = cx.engine.replica(self.stream) else { return };
         let mut is_complete = replica.last_sequence() >= catch_up.last;
         if let Some(repair) = &mut catch_up.repair {
-            let members =
-                cx.groups.raft(self.id).map_or(usize::MAX, |raft| raft.members().peers.len());
-            let repairs = repair.read(replica, &for_repair, members.saturating_sub(1));
+            let is_up_to_date = !catch_up.last.is_zero();
+            let repairs =
+                repair.read(replica, &for_repair, others.as_deref(), is_up_to_date, cx.time);
             catch_up.has_job = !repairs.is_empty();
-            is_complete =
-                !catch_up.has_job && repair::wanted(replica, !catch_up.last.is_zero()).is_none();
+            is_complete = !catch_up.has_job && repair::wanted(replica, is_up_to_date).is_none();
             if catch_up.has_job
                 && cx.with_stream(self.stream, |it, cx| it.spawn_repair(repairs, cx)) == Some(true)
             {

@@ -6,14 +6,20 @@
 //!
 //! The replica asks its peers in turn: the leader on the sync subject, which a Go server
 //! understands too, and the others on `$JSC.REPAIR.<peer id>`. So replicas with damage in different
-//! places repair each other without a leader. The replica gives a message up only when every peer
-//! has reported it lost too.
+//! places repair each other without a leader.
 //!
-//! Invariant: a sequence counts as unrecoverable only after every other member has reported it
-//! lost.
+//! A peer that is behind may in turn wait for this replica, which does not lead while it is
+//! damaged. So that peer says which messages it cannot supply however far it applies its log. If it
+//! catches up and nobody leads, it goes on from this replica's store, and can then supply the rest.
+//!
+//! Invariant: a sequence counts as unrecoverable only when every other member, if there is any, has
+//! lost it too or has yet to fetch it.
 
 use super::StreamReplica;
+use super::catchup::SyncRequest;
 use crate::entries::stream::StreamOp;
+use crate::meta::group::peer_of;
+use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use bytes::Bytes;
@@ -31,6 +37,11 @@ const SPAN: u64 = 4_096;
 /// The first byte of a message by which a peer says that it has lost a sequence too; no log has
 /// this operation.
 const ALSO_LOST: u8 = 0xff;
+/// The first byte of a message with the first and the last sequence that a peer has yet to fetch.
+/// They are neither in its store nor in its log. Version 0.1 ignores it.
+const UNFETCHED: u8 = 0xfe;
+/// How long [`UNFETCHED`] counts: enough to ask all peers. The sender may fetch from another one.
+const UNFETCHED_FOR: Time = Time::from_secs(10);
 
 /// Counters of repairs and the scrub since the server started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,8 +82,33 @@ pub(crate) struct Repair {
     pub peer: Option<PeerId>,
     /// The peers that have lost a sequence too.
     also_lost: BTreeMap<StreamSequence, BTreeSet<PeerId>>,
+    /// What the peers that catch up have yet to fetch.
+    unfetched: BTreeMap<PeerId, Unfetched>,
     pub restored: u64,
     unrecoverable: u64,
+}
+
+/// A peer's last [`UNFETCHED`].
+struct Unfetched {
+    first: u64,
+    last: u64,
+    expires: Time,
+}
+
+impl Unfetched {
+    fn encode(first: u64, last: u64) -> Bytes {
+        [&[UNFETCHED][..], &first.to_le_bytes(), &last.to_le_bytes()].concat().into()
+    }
+
+    fn decode(payload: &[u8], now: Time) -> Option<Unfetched> {
+        let [UNFETCHED, range @ ..] = payload else { return None };
+        let (first, last) = range.split_first_chunk::<8>()?;
+        Some(Unfetched {
+            first: u64::from_le_bytes(*first),
+            last: u64::from_le_bytes(last.try_into().ok()?),
+            expires: now + UNFETCHED_FOR,
+        })
+    }
 }
 
 /// The subject on which a follower receives repair requests.
@@ -98,17 +134,34 @@ pub(crate) fn wanted(
 }
 
 impl Repair {
-    /// Decodes what the peer has sent. `peers` is the number of other replicas.
-    pub(crate) fn read(&mut self, stream: &mut Stream, sent: &[Bytes], peers: usize) -> Repairs {
+    /// Decodes what the peer has sent, and gives up what none of the `others` can supply, if they
+    /// are known. For `is_up_to_date` see [`wanted`].
+    pub(crate) fn read(
+        &mut self,
+        stream: &mut Stream,
+        sent: &[Bytes],
+        others: Option<&[PeerId]>,
+        is_up_to_date: bool,
+        now: Time,
+    ) -> Repairs {
+        // A peer's new reply replaces its last one.
+        let sender = self.peer.filter(|_| !sent.is_empty());
+        self.unfetched.retain(|peer, it| now < it.expires && Some(*peer) != sender);
+
         let mut messages = Vec::new();
         let mut gone = Vec::new();
         for payload in sent {
+            if let Some((peer, unfetched)) = sender.zip(Unfetched::decode(payload, now)) {
+                self.unfetched.insert(peer, unfetched);
+                continue;
+            }
             if let [ALSO_LOST, sequence @ ..] = &**payload
                 && let Ok(sequence) = sequence.try_into().map(u64::from_le_bytes)
             {
-                let lacking = self.also_lost.entry(sequence.into()).or_default();
-                lacking.extend(self.peer);
-                if lacking.len() >= peers && stream.is_lost(sequence.into()) {
+                self.also_lost.entry(sequence.into()).or_default().extend(sender);
+                if others.is_some_and(|all| all.iter().all(|peer| self.lacks(*peer, sequence)))
+                    && stream.is_lost(sequence.into())
+                {
                     self.unrecoverable += 1;
                     gone.push((sequence, 1));
                 }
@@ -124,11 +177,88 @@ impl Repair {
                 _ => {}
             }
         }
-        Repairs { messages, gone, positions: None }
+
+        let mut repairs = Repairs { messages, gone, positions: None };
+        if repairs.is_empty()
+            && let Some((first, last)) = others.and_then(|all| self.unfetched_by_all(all))
+        {
+            let last = if is_up_to_date { last } else { last.min(stream.position().get()) };
+            let lost = stream.store().lost_between(first, last);
+            self.unrecoverable += lost.len() as u64;
+            if let Some((lowest, highest)) = lost.first().zip(lost.last()) {
+                repairs.gone.push((*lowest, (highest - lowest).saturating_add(1)));
+            }
+        }
+        repairs
+    }
+
+    /// Whether a peer has said that it cannot supply a message.
+    fn lacks(&self, peer: PeerId, sequence: u64) -> bool {
+        self.also_lost.get(&StreamSequence::new(sequence)).is_some_and(|it| it.contains(&peer))
+            || self.unfetched.get(&peer).is_some_and(|it| (it.first..=it.last).contains(&sequence))
+    }
+
+    /// The first and the last sequence that all `peers` have yet to fetch: without peers, any.
+    fn unfetched_by_all(&self, peers: &[PeerId]) -> Option<(u64, u64)> {
+        peers.iter().try_fold((0_u64, u64::MAX), |(first, last), peer| {
+            self.unfetched.get(peer).map(|it| (first.max(it.first), last.min(it.last)))
+        })
     }
 }
 
 impl StreamReplica {
+    /// The peers that may have what this replica has lost; `None` without a repair or an open log.
+    pub(super) fn repair_peers(&self, cx: &ClusterContext<'_>) -> Option<Vec<PeerId>> {
+        if !self.progress.catch_up.as_ref()?.is_repair() {
+            return None;
+        }
+        let raft = cx.groups.raft(self.id)?;
+        let group = &cx.meta.assignments().stream(&self.account, &self.name)?.assignment.group;
+
+        // Only a leader takes these out of the members, and there may be none before the repair.
+        let is_removed = |peer: &PeerId| {
+            !group.has(*peer) && group.desired.iter().any(|it| it.removed.contains(peer))
+        };
+        let mut peers = raft.members().peers.clone();
+        let is_partial = peers.len() < raft.members().cluster_size as usize;
+        if is_partial || raft.damaged() || peers.iter().any(is_removed) {
+            // This log may not name all members.
+            peers.extend_from_slice(&group.peers);
+        }
+        peers.retain(|peer| *peer != cx.own && !is_removed(peer));
+        Some(peers)
+    }
+
+    /// Replies to a request for a repair that this replica is too far behind to serve, if it waits
+    /// for a peer itself.
+    pub(in crate::shard::replica) fn decline_repair(
+        &mut self,
+        request: &SyncRequest,
+        inbox: &[u8],
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(catch_up) = &mut self.progress.catch_up else { return };
+        // The wanted messages may be among those that it is about to store.
+        if catch_up.has_messages() || !cx.engine.can_apply(self.stream) {
+            return;
+        }
+        let Some(stream) = cx.engine.replica(self.stream) else { return };
+
+        let mut replies: Vec<Bytes> = if catch_up.is_repair() {
+            let last = request.last_seq.min(request.first_seq.saturating_add(SPAN - 1));
+            let last = last.min(stream.position().get());
+            let lost = stream.store().lost_between(request.first_seq, last);
+            lost.into_iter().map(StreamSequence::new).map(also_lost).collect()
+        } else {
+            catch_up.damaged_peer = peer_of(&request.peer);
+            vec![Unfetched::encode(stream.last_sequence().next().get(), catch_up.last.get())]
+        };
+        replies.push(Bytes::new());
+        for reply in replies {
+            cx.out.send(&cx.settings.system_account, ClientId::API, Outgoing::plain(inbox, &reply));
+        }
+    }
+
     /// Starts the repair of a replica that has lost messages.
     pub(super) fn repair_if_damaged(&mut self, cx: &mut ClusterContext<'_>) {
         let progress = &self.progress;
@@ -169,6 +299,10 @@ impl StreamReplica {
             cx.out.log(Level::Error, &text);
             let cause = format!("Messages that are damaged on all replicas: {unrecoverable}.");
             cx.record_damage(self.stream, Kind::MessagesLost, cause);
+            if cx.groups.raft(self.id).is_some_and(|raft| raft.leader().is_none()) {
+                // No other member is complete, so none has taken over.
+                cx.with_raft(self.id, |raft, time, _| raft.campaign(time));
+            }
         }
 
         cx.work.repairs.restored += restored;
@@ -233,9 +367,11 @@ impl StreamReplica {
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::tests::repair::{at_rest, counts, damage, payloads};
+    use crate::shard::Settings;
+    use crate::shard::tests::membership::dismiss;
+    use crate::shard::tests::repair::{at_rest, counts, damage, payloads, put_to_rest};
     use crate::shard::tests::script::error_code;
-    use crate::shard::tests::test_cluster::TestCluster;
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
     use jetstream::disk::Disk;
     use serde_json::json;
     use std::path::Path;
@@ -287,6 +423,112 @@ mod tests {
         );
         assert!(cluster.log().contains("has lost 1 messages on all its replicas"));
         assert!((0..3).any(|server| cluster.findings(server) == [super::Kind::MessagesLost]));
+    }
+
+    /// Has the leader read the message `number`, and so find its damage.
+    fn read(cluster: &mut TestCluster, number: usize) {
+        let body = json!({ "seq": number + 1 }).to_string();
+        cluster.publish(0, "$JS.API.STREAM.MSG.GET.S", "nobody", "", &body);
+        cluster.seconds(2);
+    }
+
+    /// Asserts that the stream takes messages, and that all its replicas lack just the `lost` one.
+    fn assert_goes_on_without(cluster: &mut TestCluster, lost: usize, case: &str) {
+        cluster.converge();
+        let mut expected = payloads();
+        expected.remove(lost);
+        assert_eq!(cluster.content("S"), expected, "{case}");
+        assert_eq!(cluster.send("s.a", "", "next")["seq"], 21, "{case}");
+        assert!(cluster.log().contains("has lost 1 messages on all its replicas"), "{case}");
+    }
+
+    /// The replica waited for a repair from its new peers, and they for a catch-up from it.
+    #[test]
+    fn a_damaged_single_replica_scales_up_and_moves() {
+        for change in ["scale", "move", "STREAM.PEER.EVACUATE", "SERVER.EVACUATE"] {
+            for (lost, is_known) in [(0, true), (7, true), (7, false), (19, false)] {
+                let case = format!("{change}, message {lost}, known: {is_known}");
+                let mut cluster = at_rest(json!({ "num_replicas": 1 }));
+                let host = cluster.peers("S")[0];
+                damage(&cluster, host, lost);
+                if is_known {
+                    read(&mut cluster, lost);
+                }
+
+                match change {
+                    "scale" => cluster.begin_edit(json!({ "num_replicas": 3 })),
+                    "move" => {
+                        let tag = format!("s{}", (host + 1) % 3);
+                        cluster.begin_edit(json!({ "placement": { "tags": [tag] } }));
+                    }
+                    call => assert_eq!(error_code(&dismiss(&mut cluster, call, host)), 0),
+                }
+                cluster.seconds(5);
+                assert_goes_on_without(&mut cluster, lost, &case);
+                assert_eq!(cluster.peers("S").contains(&host), change == "scale", "{case}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_damaged_single_replica_scales_up_to_go_servers() {
+        let profile = |n: usize| Profile { is_like_go: n > 0, ..Profile::default() };
+        let mut cluster = TestCluster::of((0..3).map(profile).collect(), Settings::default(), 0);
+        cluster.add_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s0"] } }));
+        put_to_rest(&mut cluster);
+        damage(&cluster, 0, 7);
+        cluster.begin_edit(json!({ "num_replicas": 3, "placement": null }));
+        assert_goes_on_without(&mut cluster, 7, "");
+    }
+
+    #[test]
+    fn a_stream_gets_a_new_peer_although_all_its_replicas_have_lost_a_message() {
+        let mut cluster = at_rest(json!({ "num_replicas": 2 }));
+        cluster.discard_log(Some("S"));
+        cluster.seconds(130);
+        for server in cluster.peers("S") {
+            damage(&cluster, server, 7);
+        }
+        cluster.begin_edit(json!({ "num_replicas": 3 }));
+        assert_goes_on_without(&mut cluster, 7, "");
+    }
+
+    #[test]
+    fn a_message_in_the_log_of_a_peer_that_catches_up_is_not_given_up() {
+        let mut cluster = at_rest(json!({ "num_replicas": 1 }));
+        let host = cluster.peers("S")[0];
+        cluster.mute(&["$JSC.SYNC."]);
+        cluster.begin_edit(json!({ "num_replicas": 2 }));
+        cluster.seconds(5);
+        assert_eq!(cluster.send("s.a", "", "payload 20")["seq"], 21);
+        cluster.seconds(130);
+        damage(&cluster, host, 20);
+        read(&mut cluster, 20);
+
+        cluster.mute(&[]);
+        cluster.converge();
+        assert_eq!(cluster.content("S").len(), 21);
+        assert_eq!(counts(&mut cluster)[host], (1, 0), "{}", cluster.log());
+    }
+
+    #[test]
+    fn a_peer_that_catches_up_does_not_speak_for_one_that_is_down() {
+        let mut cluster = at_rest(json!({}));
+        cluster.hand_over("S", 0);
+        cluster.discard_log(Some("S"));
+        cluster.mute(&["$JSC.SYNC."]);
+        cluster.wipe(1);
+        cluster.start(1);
+        cluster.seconds(130);
+        cluster.stop(2);
+        damage(&cluster, 0, 7);
+        cluster.mute(&[]);
+        cluster.seconds(30);
+
+        cluster.start(2);
+        cluster.converge();
+        assert_eq!(cluster.content("S"), payloads());
+        assert_eq!(counts(&mut cluster)[0], (1, 0), "{}", cluster.log());
     }
 
     #[test]
