@@ -4,7 +4,7 @@ use crate::{api, client, consumer, create, request, start};
 use support::{Wire, wait_until};
 
 /// Fetches what a consumer can deliver now: payloads and acknowledgement subjects.
-fn fetch(wire: &mut Wire, consumer: &str) -> Vec<(String, String)> {
+pub(crate) fn fetch(wire: &mut Wire, consumer: &str) -> Vec<(String, String)> {
     let body = r#"{"batch":100,"no_wait":true}"#;
     wire.send(format!(
         "PUB $JS.API.CONSUMER.MSG.NEXT.{consumer} inbox {}\r\n{body}\r\n",

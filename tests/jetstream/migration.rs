@@ -1,6 +1,7 @@
 //! `--migrate`: the check before a change of servers.
 
-use crate::{client, config, consumer, create, start};
+use crate::extensions::fetch;
+use crate::{client, config, consumer, create, request, start};
 use jetstream::store::file::record::NamedHash;
 use std::fs;
 use support::Server;
@@ -173,6 +174,31 @@ fn recover_refuses_a_store_in_use_and_names_damaged_logs() {
     expect(&checked(&config).1, &[("way back", "`--recover`")]);
     for _ in 0..2 {
         recover(1, "logs S-R3F-group may lack confirmed entries");
+    }
+}
+
+#[test]
+fn held_messages_that_a_go_server_would_skip_are_reported() {
+    for (max_deliver, skips) in [(1, true), (2, false)] {
+        let store = tempfile::tempdir().expect("a directory");
+        let server = start(store.path(), "", "");
+        let mut wire = client(&server, "");
+        create(&mut wire, "S", r#","subjects":["k.*"]"#);
+        let order = r#""metadata":{"max_ack_pending_per_subject":"1"}"#;
+        consumer(&mut wire, "S", "c", &format!(r#","max_deliver":{max_deliver},{order}"#));
+        for subject in ["k.a", "k.a", "k.b"] {
+            request(&mut wire, subject, subject);
+        }
+        // The confirmed acknowledgement makes the state durable, with the held message.
+        let (_, ack) = fetch(&mut wire, "S.c").pop().expect("a delivery");
+        request(&mut wire, &ack, "+ACK");
+        drop(server);
+
+        let config = config(store.path(), "", "");
+        let text = "the held messages of $G > S > c";
+        assert_eq!(line(&checked(&config).1, "way back", text).is_some(), skips);
+        let (code, output) = Server::launch(Some(&config), &["--recover"]).wait_for_exit();
+        assert_eq!((code, output.contains(text)), (Some(i32::from(skips)), skips), "{output}");
     }
 }
 

@@ -4,7 +4,7 @@
 //! A message whose subject is at the limit is *held*. The Go server's state has no place for a
 //! message that was passed over, so a held message is recorded as pending with the delivery time
 //! [`NEVER_DELIVERED`]. It thus survives restarts, reaches replicas, keeps the ack floor below it
-//! and stays in a work queue; a Go server delivers it as expired. [`SubjectOrder`] is an index over
+//! and stays in a work queue; a Go server takes it for expired. [`SubjectOrder`] is an index over
 //! the pending messages and is rebuilt from them. Its size depends on them alone, not on how many
 //! subjects the stream has.
 

@@ -311,6 +311,12 @@ fn check_asset(name: &str, config: &Config, extensions: &[&str], notes: &mut Not
                 let text = format!("{name} needs a newer server, and stays offline here");
                 notes.add(NoteKind::Problem, "", &text);
             }
+            if fields.go_skips_held {
+                let text = format!(
+                    "a Go server skips the held messages of {name}; raise its `max_deliver` to 2 first"
+                );
+                notes.add(NoteKind::WayBack, "", &text);
+            }
             for key in extensions {
                 if fields.metadata.get(key).is_some() {
                     notes.add(

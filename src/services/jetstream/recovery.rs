@@ -17,7 +17,8 @@ use std::sync::Arc;
 /// and the streams. Adds what it did to `report`. It may be interrupted and repeated.
 ///
 /// # Errors
-/// The directory is missing, in use or not writable, the key is wrong, or anything is damaged.
+/// The directory is missing, in use or not writable, the key is wrong, anything is damaged, or a Go
+/// server would skip held messages.
 pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), StartError> {
     settings::check(options)?;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = settings::store_dir(options);
@@ -46,7 +47,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
         )));
     }
 
-    let findings = verify_streams(&dir, options).map_err(|error| failed(&error))?;
+    let (findings, skipping) = verify_streams(&dir, options).map_err(|error| failed(&error))?;
     report.extend(findings.damages().map(ToString::to_string));
     if findings.damages().next().is_some() {
         return Err(failed(
@@ -55,22 +56,36 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
         ));
     }
 
+    if !skipping.is_empty() {
+        return Err(StartError(format!(
+            "{dir:?} is recovered, but a Go server would skip the held messages of {}; run this \
+             server and raise `max_deliver` to 2",
+            skipping.join(", ")
+        )));
+    }
+
     report.push(format!("{dir:?} is ready for a Go server"));
     Ok(())
 }
 
-/// Verifies streams and consumers without repairing them, which would remove the evidence.
-fn verify_streams(dir: &Path, options: &Options) -> io::Result<Findings> {
+/// Verifies streams and consumers without repairing them, which would remove the evidence. Also
+/// returns the consumers with held messages that a Go server would skip.
+fn verify_streams(dir: &Path, options: &Options) -> io::Result<(Findings, Vec<String>)> {
+    let mut skipping = Vec::new();
     let mut findings = Findings::default();
     let inspector = inspect(dir, options, Entries::All, &mut findings)?;
     for place in inspector.streams().filter(|place| place.set_aside.is_none()) {
         let opened = InspectedStream::open(&inspector, place, Some(&|_, _| ()), &mut findings);
         if let Some(stream) = findings.ok(place, opened).flatten() {
-            stream.consumers(&mut findings);
+            for consumer in stream.consumers(&mut findings) {
+                if consumer.config.go_skips_held() && consumer.state.count_held() > 0 {
+                    skipping.push(format!("{place} > {}", consumer.name));
+                }
+            }
             stream.close(&mut findings);
         }
     }
     inspector.report_absent(&options.server_name, |_| true, &mut findings);
     inspector.finish(&mut findings);
-    Ok(findings)
+    Ok((findings, skipping))
 }

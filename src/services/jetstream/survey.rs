@@ -6,6 +6,7 @@ use super::{settings, store_lock};
 use crate::base::config::options::Options;
 use cluster::inspect::{Entries, Findings, Inspector, StreamPlace};
 use cluster::meta::Assignments;
+use jetstream::config::ConsumerConfig;
 use jetstream::disk::{Disk, JOURNAL_DIR, OLD_JOURNAL_DIR, RealDisk, if_exists};
 use jetstream::metadata::Metadata;
 use jetstream::shard::{StreamFiles, Unusable};
@@ -41,12 +42,14 @@ pub struct SurveyedStream {
 /// What matters of a configuration for a change of servers, or why it cannot be read.
 pub type Config = Result<Fields, Unusable>;
 
-/// Fields that streams and consumers have in common.
+/// Fields of a stream or a consumer.
 pub struct Fields {
     /// The configured number of replicas.
     pub num_replicas: i64,
     /// The metadata, with the required API level.
     pub metadata: Metadata,
+    /// It is a consumer with order per key, whose held messages a Go server would skip.
+    pub go_skips_held: bool,
 }
 
 impl Survey {
@@ -104,8 +107,7 @@ impl Survey {
             }
 
             for (name, consumer) in &assigned.consumers {
-                let own = &consumer.consumer.config;
-                let config = || Ok(fields(own.num_replicas, &own.metadata));
+                let config = || Ok(consumer_fields(&consumer.consumer.config));
                 stream.consumers.entry(name.clone()).or_insert_with(config);
             }
         }
@@ -114,9 +116,14 @@ impl Survey {
 
 fn stored_consumer(files: &StreamFiles, name: String) -> Option<(String, Config)> {
     let meta = files.consumer_meta(&name).transpose()?;
-    Some((name, meta.map(|it| fields(it.config.num_replicas, &it.config.metadata))))
+    Some((name, meta.map(|it| consumer_fields(&it.config))))
 }
 
 fn fields(num_replicas: i64, metadata: &Metadata) -> Fields {
-    Fields { num_replicas, metadata: metadata.clone() }
+    Fields { num_replicas, metadata: metadata.clone(), go_skips_held: false }
+}
+
+fn consumer_fields(config: &ConsumerConfig) -> Fields {
+    let go_skips_held = config.max_ack_pending_per_subject().is_some() && config.go_skips_held();
+    Fields { go_skips_held, ..fields(config.num_replicas, &config.metadata) }
 }

@@ -45,6 +45,12 @@ impl ConsumerConfig {
         self.extension(MAX_HELD_MESSAGES).and_then(count).unwrap_or(DEFAULT_MAX_HELD)
     }
 
+    /// Whether a Go server would give up held messages undelivered. It takes each pending message
+    /// for delivered once, and its state cannot say otherwise.
+    pub fn go_skips_held(&self) -> bool {
+        self.max_deliver == 1
+    }
+
     /// Both features settle messages one by one, which other ack policies cannot express.
     fn extension(&self, key: &str) -> Option<&str> {
         self.metadata.get(key).filter(|_| self.ack_policy == AckPolicy::Explicit)

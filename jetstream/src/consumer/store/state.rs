@@ -1,7 +1,7 @@
 //! The state of a consumer and the rules by which it changes.
 
 use super::paged_map::PagedMap;
-use super::pending_map::PendingMap;
+use super::pending_map::{NEVER_DELIVERED, PendingMap};
 use super::run::DeliveryRun;
 use crate::config::{AckPolicy, ConsumerConfig};
 use crate::store::error::{StoreError, StoreResult};
@@ -38,6 +38,11 @@ pub struct ConsumerState {
 }
 
 impl ConsumerState {
+    /// Counts the pending messages that order per key holds back.
+    pub fn count_held(&self) -> usize {
+        self.pending.values().filter(|pending| pending.timestamp == NEVER_DELIVERED).count()
+    }
+
     /// Whether the consumer is still where a reset beyond the end of the stream has put it. Its
     /// position looks like that of a new consumer whose stream has lost its last messages.
     pub fn is_reset_ahead(&self) -> bool {
