@@ -170,14 +170,19 @@ fn a_source_misses_nothing_while_its_consumer_is_renamed() {
 }
 
 #[test]
-fn a_wider_filter_takes_the_older_jobs_of_a_replicated_work_queue() {
-    let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
-    cluster.send_all(&[("s.b", "", "1"), ("s.a", "", "0")]);
-    cluster.add_stream(both(json!({ "filter_subject": "s.a" }))[1].clone());
-    cluster.seconds(5);
-    cluster.edit("T", json!({ "sources": [{ "name": "S" }] }));
-    cluster.seconds(10);
-    assert_eq!((cluster.content("T"), cluster.content("S")), (numbers(0..2), numbers(0..0)));
+fn a_wider_filter_repeats_nothing_that_another_consumer_holds() {
+    for retention in ["interest", "workqueue"] {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..2);
+        cluster.add_stream(both(json!({ "filter_subject": "s.a" }))[1].clone());
+        cluster.seconds(5);
+        cluster.edit("T", json!({ "sources": [{ "name": "S" }] }));
+        cluster.seconds(3);
+        cluster.send("s.b", "", "2");
+        cluster.seconds(5);
+        assert_eq!(cluster.content("T"), numbers(0..3), "{retention}");
+    }
 }
 
 #[test]
@@ -361,17 +366,15 @@ fn a_source_of_a_work_queue_misses_nothing_when_its_consumer_changes_leader_or_i
 fn a_committed_request_is_refused_if_the_origin_cannot_search_for_its_start() {
     let mut cluster =
         TestCluster::with_stream(json!({ "retention": "workqueue", "num_replicas": 1 }));
-    cluster.send("s.b", "", "1");
-    cluster.send("s.a", "", "0");
-    let narrow = json!({ "name": "S", "filter_subject": "s.a" });
-    cluster.add_stream(json!({ "name": "T", "sources": [narrow] }));
+    cluster.fill(0..2);
+    cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S", "opt_start_seq": 99 }] }));
     // The block leaves the cache.
     cluster.seconds(30);
 
     let host = cluster.leader_of("S");
     cluster.synced_disk(host).deny("/js/A/streams/S/msgs/1.blk");
-    let wider = json!({ "name": "S", "opt_start_time": "2020-01-01T00:00:00Z" });
-    cluster.update("T", json!({ "sources": [wider] }));
+    let earlier = json!({ "name": "S", "opt_start_time": "2020-01-01T00:00:00Z" });
+    cluster.update("T", json!({ "sources": [earlier] }));
     cluster.seconds(2);
     cluster.disk(host).end_outage();
     cluster.seconds(30);

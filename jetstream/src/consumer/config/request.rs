@@ -122,8 +122,9 @@ pub(crate) fn prepare_sourcing(
 pub(crate) fn keep_unchangeable(config: &mut ConsumerConfig, current: &ConsumerConfig) {
     config.pause_until = current.pause_until;
     if config.sourcing && config.is_durable() {
-        if let Some(start) = earlier_start(config, current) {
-            config.metadata.insert(EARLIER_START, &start);
+        // With other filters a source has no position, and would store its messages again.
+        if starts_earlier(config, current) && config.filters().eq(current.filters()) {
+            set_earlier_start(config);
         }
         config.deliver_policy = current.deliver_policy;
         config.opt_start_seq = current.opt_start_seq;
@@ -131,21 +132,22 @@ pub(crate) fn keep_unchangeable(config: &mut ConsumerConfig, current: &ConsumerC
     }
 }
 
-/// The value of [`EARLIER_START`], if the consumer may have passed requested messages without
-/// delivering them: those before its start, or outside its filters.
-fn earlier_start(requested: &ConsumerConfig, current: &ConsumerConfig) -> Option<String> {
-    let (start, is_earlier) = if requested.opt_start_seq > 0 {
-        (requested.opt_start_seq.to_string(), requested.opt_start_seq < current.opt_start_seq)
-    } else {
-        let [time, current_time] =
-            [requested, current].map(|it| it.opt_start_time.map(|time| time.to_timestamp()));
-        // No time is earlier than any.
-        let is_earlier = current.opt_start_seq > 1 || time < current_time;
-        (time.map_or_else(|| "1".to_owned(), |time| time.to_string()), is_earlier)
+/// Makes a request move an existing durable back to the requested start.
+pub(crate) fn set_earlier_start(config: &mut ConsumerConfig) {
+    let start = match config.opt_start_time {
+        Some(time) => time.to_timestamp().to_string(),
+        None => config.opt_start_seq.max(1).to_string(),
     };
+    config.metadata.insert(EARLIER_START, &start);
+}
 
-    let changes_filters = !requested.filters().eq(current.filters());
-    // The request that changed them may have found the consumer without a leader.
-    let is_repeated = current.metadata.get(EARLIER_START) == Some(start.as_str());
-    (is_earlier || changes_filters || is_repeated).then_some(start)
+/// Whether the requested start may lie before the one that the consumer was created with.
+fn starts_earlier(requested: &ConsumerConfig, current: &ConsumerConfig) -> bool {
+    if requested.opt_start_seq > 0 {
+        return requested.opt_start_seq < current.opt_start_seq;
+    }
+    let [time, current_time] =
+        [requested, current].map(|it| it.opt_start_time.map(|time| time.to_timestamp()));
+    // No time is earlier than any.
+    current.opt_start_seq > 1 || time < current_time
 }

@@ -691,21 +691,20 @@ fn request_cannot_change_a_pause_or_where_a_source_started() {
 }
 
 #[test]
-fn new_filters_move_the_durable_of_a_source_back_until_it_has_copied_more() {
+fn an_earlier_start_moves_the_durable_of_a_source_back_unless_its_filters_change() {
     let asked = |filter: &str, opt_start_seq: u64| ConsumerConfig {
         sourcing: true,
         filter_subject: filter.to_owned(),
         opt_start_seq,
         ..pull()
     };
-    let mut current = asked("a", 0);
+    let current = asked("a", 5);
     for (filter, start, moves_to) in
-        [("a", 0, None), ("*", 0, Some("1")), ("*", 0, Some("1")), ("*", 5, None)]
+        [("a", 0, Some("1")), ("a", 4, Some("4")), ("a", 5, None), ("*", 0, None)]
     {
         let mut requested = asked(filter, start);
         request::keep_unchangeable(&mut requested, &current);
         assert_eq!(requested.metadata.get(request::EARLIER_START), moves_to);
-        current = requested;
     }
 }
 

@@ -221,29 +221,25 @@ fn copied_jobs_go_with_the_last_durable_that_has_held_them() {
     assert_eq!(server.messages("O"), 1);
 }
 
-/// The durable went on after its ack floor, and the older jobs stayed in the queue.
+/// The durable went back to the start, and delivered again what another consumer still held.
 #[test]
-fn a_source_with_a_wider_filter_gets_the_jobs_that_it_had_passed() {
-    for (first_start, second_start, left) in [(0, 0, 0), (3, 0, 0), (0, 2, 1)] {
+fn a_source_with_a_wider_filter_stores_nothing_twice() {
+    for retention in ["interest", "workqueue"] {
         for restarts in [false, true] {
-            let from = |filter: &str, start: u64| {
-                let source = json!({"name": "O", "filter_subject": filter, "opt_start_seq": start});
-                json!([source])
-            };
-            let mut server = with_origin("workqueue");
-            server.publish_many("o.b", 2);
-            server.publish("o.a", "");
-            server.stream(json!({"name": "T", "sources": from("o.a", first_start)}));
+            let mut server = with_origin(retention);
+            server.consumer("O", json!({"durable_name": "slow", "ack_policy": "explicit"}));
+            server.publish_many("o.a", 2);
+            server.stream(json!({"name": "T", "sources": sources(&["o.a"])}));
             server.seconds(5);
-            server.change("T", &json!({"sources": from("o.*", second_start)}));
+            server.change("T", &json!({"sources": sources(&["o.*"])}));
+            server.seconds(3);
             if restarts {
+                server.seed += 1;
                 server.restart();
             }
             server.publish("o.b", "");
             server.seconds(10);
-
-            let case = format!("{first_start} {second_start} {restarts}");
-            assert_eq!((server.messages("T"), server.messages("O")), (4 - left, left), "{case}");
+            assert_eq!(server.messages("T"), 3, "{retention} {restarts}");
         }
     }
 }
@@ -252,17 +248,16 @@ fn a_source_with_a_wider_filter_gets_the_jobs_that_it_had_passed() {
 #[test]
 fn a_source_asks_again_if_its_origin_cannot_search_for_its_start() {
     let mut server = with_origin("workqueue");
-    server.publish_many("o.b", 2);
-    server.publish("o.a", "");
-    server.stream(json!({"name": "T", "sources": sources(&["o.a"])}));
+    server.publish_many("o.a", 3);
+    server.stream(json!({"name": "T", "sources": [{"name": "O", "opt_start_seq": 99}]}));
     // The block leaves the cache.
     server.seconds(30);
 
     server.disk().deny("/js/$G/streams/O/msgs/1.blk");
-    let wider = json!({"name": "O", "opt_start_time": "2020-01-01T00:00:00Z"});
-    server.change("T", &json!({"sources": [wider]}));
+    let earlier = json!({"name": "O", "opt_start_time": "2020-01-01T00:00:00Z"});
+    server.change("T", &json!({"sources": [earlier]}));
     server.seconds(3);
-    assert_eq!(server.messages("T"), 1);
+    assert_eq!(server.messages("T"), 0);
 
     server.disk().end_outage();
     server.seconds(30);

@@ -528,16 +528,6 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "A source with new filters gets all that its origin still has",
-        effect: Effect::Diverges,
-        modes: WITH_GO,
-        applies: |cx, at| {
-            at.is_about_copy()
-                && cx.has_updated("M", "sources")
-                && cx.stream_config("A")["retention"] == "interest"
-        },
-    },
-    Deliberate {
         sentence: "`first_seq` applies only to a new stream",
         effect: Effect::Diverges,
         modes: WITH_GO,
