@@ -380,3 +380,24 @@ fn a_committed_request_is_refused_if_the_origin_cannot_search_for_its_start() {
     cluster.seconds(30);
     assert_eq!(cluster.content("T"), numbers(0..2), "{}", cluster.log());
 }
+
+/// The durable went on after what the copy had acknowledged before it lost its messages.
+#[test]
+fn a_copy_in_memory_gets_again_what_its_origin_still_has() {
+    for (retention, replicas) in [("limits", 3), ("interest", 3), ("interest", 1), ("workqueue", 3)]
+    {
+        for config in both(json!({})) {
+            let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
+            cluster.add_consumer(json!({}));
+            cluster.fill(0..3);
+            let config = merged(config, json!({ "storage": "memory", "num_replicas": replicas }));
+            cluster.add_stream(config.clone());
+            cluster.seconds(5);
+
+            cluster.restart_all(false);
+            cluster.fill(3..4);
+            cluster.seconds(30);
+            assert_eq!(cluster.content("T"), numbers(0..4), "{retention} {config}");
+        }
+    }
+}

@@ -126,6 +126,8 @@ pub(super) struct Link {
     pub(super) resumed_time: Timestamp,
     /// Messages of this source may have been stored and removed without a record of its position.
     pub(super) is_position_lost: bool,
+    /// The stream had used no sequence when the link began, so no delivery can be a duplicate.
+    pub(super) began_empty: bool,
     /// The search for the position has failed, and must be repeated before the origin is asked.
     pub(super) is_position_unread: bool,
     /// The time of the origin's restore, and where the search for a later message of this source
@@ -190,6 +192,7 @@ impl Link {
             taken_time: None,
             resumed_time: Timestamp::ZERO,
             is_position_lost: false,
+            began_empty: false,
             is_position_unread: false,
             search: None,
             stall: None,

@@ -105,6 +105,9 @@ impl Stream {
         let mirror = self.config.mirror.iter().map(|source| Link::new(Kind::Mirror, source));
         let sources = self.config.sources.iter().map(|source| Link::new(Kind::Source, source));
         self.sourcing.links = mirror.chain(sources).collect();
+        for link in &mut self.sourcing.links {
+            link.began_empty = self.last_sequence.get() < self.config.first_seq.max(1);
+        }
         if self.config.mirror.is_none() {
             self.recover_positions((0..self.sourcing.links.len()).collect());
         }

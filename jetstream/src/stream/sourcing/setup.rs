@@ -6,6 +6,7 @@ use super::link::{Level, Phase, REPEAT_INTERVAL, REPLY_TIMEOUT, RESET_TIMEOUT};
 use super::request::{self, CreateResponse, Kind};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use crate::consumer::config::request::set_earlier_start;
 use crate::headers;
 use crate::store::PurgeRequest;
 use crate::stream::Stream;
@@ -146,6 +147,8 @@ impl Stream {
             request::consumer_config(link.kind, name, deliver_subject, stream, account, domain);
         request::set_filters(&mut config, source);
 
+        // The ack floor of a durable counts the messages that this stream has lost.
+        let refills = link.began_empty && self.sourcing.emptied.is_some();
         let mut start_sequence = 0;
         let mut start_time = None;
         match link.kind {
@@ -178,6 +181,9 @@ impl Stream {
         } else if start_time.is_some() {
             config.deliver_policy = DeliverPolicy::ByStartTime;
             config.opt_start_time = start_time;
+        }
+        if refills {
+            set_earlier_start(&mut config);
         }
         config
     }
