@@ -132,3 +132,41 @@ fn a_mirror_follows_a_recreated_origin_that_has_the_same_history() {
     cluster.seconds(5);
     assert_eq!(cluster.content("T"), numbers(0..5));
 }
+
+/// A mirror did not say where its messages begin, so its own copies skipped the new ones.
+#[test]
+fn a_mirror_in_memory_passes_on_the_history_of_its_origin() {
+    for (storage, replicas) in [("memory", 1), ("memory", 3), ("file", 1), ("file", 3)] {
+        let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
+        cluster.add_stream(json!({
+            "name": "M", "mirror": { "name": "S" }, "storage": "memory", "num_replicas": replicas
+        }));
+        cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "M" }] }));
+        cluster.add_stream(json!({ "name": "U", "mirror": { "name": "M" } }));
+        cluster.fill(0..3);
+        cluster.seconds(5);
+
+        cluster.restart_all(false);
+        cluster.fill(3..8);
+        cluster.seconds(40);
+        assert_eq!(cluster.content("T"), numbers(0..8), "{storage} R{replicas}");
+        let mirrored = if storage == "memory" { 3 } else { 8 };
+        assert_eq!(cluster.content("U"), numbers(0..mirrored), "{storage} R{replicas}");
+    }
+}
+
+/// If `T` kept its position in `M`, it would skip 3 and 4.
+#[test]
+fn a_stream_that_refills_from_its_sources_begins_another_history() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_stream(json!({ "name": "M", "sources": [{ "name": "S" }], "storage": "memory" }));
+    cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "M" }] }));
+    cluster.fill(0..3);
+    cluster.seconds(5);
+    cluster.api(0, "STREAM.PURGE.S", r#"{"keep":1}"#);
+
+    cluster.restart_all(false);
+    cluster.fill(3..6);
+    cluster.seconds(40);
+    assert_eq!(cluster.content("T"), [numbers(0..3), numbers(2..6)].concat());
+}

@@ -1,9 +1,15 @@
 //! How mirrors and sources notice that their origin has given known sequences to other messages.
 //!
+//! The rule: a sequence and a time name a message. Every origin says where and when its messages
+//! begin, and a copy that had reached that sequence before that time has it from another history.
+//! A source then starts over. A mirror cannot, and stops. An origin that may yet get older messages
+//! cannot tell, and its copy asks again.
+//!
+//! So a mirror that refills continues its history, because it keeps sequences and times. A stream
+//! that refills from sources begins another one: it numbers whatever they still have.
+//!
 //! The identity does not tell. In a cluster it outlives the loss of all messages, and a promoted
-//! mirror has the same messages under another one. So the origin says where and when its messages
-//! begin. A copy that had reached that sequence before that time has it from another history.
-//! A source then starts over. A mirror cannot, and stops.
+//! mirror has the same messages under another one.
 //!
 //! Neither side stores anything for this, so every leader of a copy comes to the same result.
 
@@ -18,6 +24,10 @@ use crate::stream::Stream;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// How far a source's clock may be behind its origin's, beyond the skew that its cluster knows of.
+const CLOCK_MARGIN: Duration = Duration::from_secs(2);
 
 /// Where and when an origin's messages begin.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -28,7 +38,7 @@ pub(super) struct HistoryStart {
     time: Timestamp,
     /// When this replica started without its messages, if it has.
     emptied: Option<Timestamp>,
-    /// The replica is empty, but may just not have caught up.
+    /// The replica is empty, but may just not have caught up with its leader or its own origin.
     may_lag: bool,
 }
 
@@ -74,16 +84,12 @@ impl Stream {
     /// [`Stream::origin_header`], and where this stream's messages begin.
     pub(crate) fn history_header(&self) -> Vec<u8> {
         let mut header = self.origin_header();
-        // A mirror gets the same messages again, under the same sequences.
-        if self.config.mirror.is_some() {
-            return header;
-        }
-
         let state = self.store.fast_state();
         let emptied = self.sourcing.emptied;
         let opened = emptied.unwrap_or(self.created);
         let start = if state.messages == 0 {
-            let may_lag = !self.leads() && !self.replica_status().is_current;
+            let may_lag = self.config.mirror.is_some()
+                || (!self.leads() && !self.replica_status().is_current);
             HistoryStart { sequence: state.last_seq.next().get(), time: opened, emptied, may_lag }
         } else {
             // The clock may have gone back since the first message.
@@ -98,14 +104,16 @@ impl Stream {
     /// whether it has to ask again.
     pub(super) fn resume_emptied(&mut self, number: usize, start: &HistoryStart) -> bool {
         let Some(emptied) = start.emptied else { return false };
+        let margin = CLOCK_MARGIN.saturating_add(self.replica_status().clock_skew);
         let Some(link) = self.sourcing.link_mut(number) else { return false };
         let reached = match link.taken_time {
             Some(time) => time,
-            // The times below are of this stream's clock. If that is behind, they are older than
-            // the same messages in a replica that has got them back from its peers.
-            None if start.time < emptied => return false,
-            None if link.resumed_time.is_zero() => self.store.fast_state().last_time,
-            None => link.resumed_time,
+            // If this stream's clock is behind, its times are older than the same messages in an
+            // origin that has got them back.
+            None if start.time < emptied && !link.resumed_by.is_zero() => {
+                link.resumed_by.saturating_add(margin)
+            }
+            None => link.resumed_by,
         };
         if link.taken == 0 || !start.excludes(link.taken, reached) {
             return false;

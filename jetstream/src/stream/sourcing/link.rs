@@ -124,6 +124,8 @@ pub(super) struct Link {
     /// When this stream stored the message after which the link has resumed, at the earliest;
     /// zero if unknown.
     pub(super) resumed_time: Timestamp,
+    /// When this stream stored that message at the latest; zero if unknown.
+    pub(super) resumed_by: Timestamp,
     /// Messages of this source may have been stored and removed without a record of its position.
     pub(super) is_position_lost: bool,
     /// The stream had used no sequence when the link began, so no delivery can be a duplicate.
@@ -191,6 +193,7 @@ impl Link {
             former: None,
             taken_time: None,
             resumed_time: Timestamp::ZERO,
+            resumed_by: Timestamp::ZERO,
             is_position_lost: false,
             began_empty: false,
             is_position_unread: false,
@@ -294,6 +297,9 @@ impl Link {
         self.taken = position.sequence;
         self.next_sequence = position.sequence.saturating_add(1);
         self.resumed_time = position.stored;
+        if !position.stored.is_zero() {
+            self.resumed_by = position.stored;
+        }
         self.search = None;
         self.identity = position.identity;
         self.is_position_lost = false;

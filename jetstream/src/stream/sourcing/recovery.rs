@@ -124,8 +124,11 @@ impl Stream {
         }
 
         let known = self.store.source_positions();
+        // This dates a position without a time, before other sources and publishers move it on.
+        let last_time = self.store.fast_state().last_time;
         wanted.retain(|number| {
             let Some(link) = self.sourcing.link_mut(*number) else { return false };
+            link.resumed_by = last_time;
             link.is_position_unread = false;
             link.is_position_lost = known.is_lost(&link.index_name);
             let Some(position) = known.get(&link.index_name) else { return true };

@@ -54,6 +54,11 @@ impl RestorePoint {
         })
     }
 
+    /// Whether it says where the shared messages end. For a mirror, that depends on its own origin.
+    pub(super) fn has_end(&self) -> bool {
+        self.last_seq < MAX_SEQUENCE
+    }
+
     /// Whether the backup is one of the stream with `identity`, which has stored the message
     /// `sequence` at `time`. A backup without an identity is, unless that message contradicts it.
     fn is_of(&self, identity: &str, sequence: u64, time: Option<Timestamp>) -> bool {

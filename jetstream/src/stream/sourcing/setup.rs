@@ -256,7 +256,7 @@ impl Stream {
 
         let start = HistoryStart::of_header(header);
         let point = RestorePoint::of_header(header);
-        link.knows_history = start.is_some();
+        link.knows_history = start.is_some() && point.as_ref().is_none_or(RestorePoint::has_end);
         let asks_again = match link.kind {
             Kind::Source => {
                 start.is_some_and(|it| self.resume_emptied(number, &it))

@@ -3,6 +3,7 @@ use crate::api::error::ErrorKind;
 use crate::config::{
     DiscardPolicy, ExternalStream, StreamConsumerSource, StreamSource, SubjectTransformConfig,
 };
+use crate::store::source_positions::SourcePosition;
 use crate::stream::tests::{Bench, START, config, header, seconds, sequence};
 use crate::stream::{Published, StreamContext};
 use std::time::Duration;
@@ -1190,5 +1191,31 @@ fn a_refused_message_shows_in_the_info_until_the_copy_is_past_it() {
         assert!(shown(&bench).is_some_and(|it| it.starts_with("cannot store message 1: ")));
         deliver(&mut bench, on, "foo", 2, 1, &[]);
         assert_eq!(shown(&bench), None);
+    }
+}
+
+#[test]
+fn a_restarted_source_dates_its_position_by_its_own_clock() {
+    let at = |time| START.saturating_add(seconds(time));
+    for is_dated in [true, false] {
+        // In the last two, the origin has got messages back from its peers or its own origin.
+        for (first, emptied, starts_over) in
+            [(0, 0, false), (1, 1, true), (1, 4, false), (3, 4, true)]
+        {
+            let (mut bench, _) =
+                asking_again(StreamConfig { sources: vec![origin("O")], ..config(&["own"]) });
+            if !is_dated {
+                let position = SourcePosition { sequence: 2, ..SourcePosition::default() };
+                bench.stream.store.set_source_position("O > >", position);
+            }
+            bench.stream.start(bench.now);
+            bench.put("own");
+
+            let start = serde_json::json!({
+                "sequence": 1, "time": at(first), "emptied": at(emptied), "may_lag": false
+            });
+            let start: history::HistoryStart = serde_json::from_value(start).expect("a start");
+            assert_eq!(bench.stream.resume_emptied(0, &start), starts_over, "{is_dated} {start:?}");
+        }
     }
 }
