@@ -56,6 +56,7 @@ use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use jetstream::shard::{
     ClientId, Closing, GroupId, Host, Incoming, Requester, Shard, ShardEvent, Target,
 };
+use jetstream::stream::sourcing::Withdrawal;
 use jetstream::util::clock::ClockStep;
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
@@ -540,6 +541,7 @@ impl ClusterState {
                 replica::pull_requests::WAKE_SUBJECT.to_owned(),
                 replica::pull_requests::subject(cx.own),
                 replica::streams::repair::subject(cx.own),
+                Withdrawal::SUBJECT.to_owned(),
             ]);
         }
 

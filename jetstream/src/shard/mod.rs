@@ -62,7 +62,7 @@ pub use context::ShardContext;
 pub use entry::StreamEntry;
 pub use entry::closing::Closing;
 pub use entry::consumer_replica::DecodedState;
-pub use entry::stream_replica::remove_absent;
+pub use entry::stream_replica::{remove_absent, withdraw_mirror};
 pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
 pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Target};
 pub use ids::{

@@ -178,8 +178,8 @@ pub enum StreamEffect {
         /// The subscription.
         id: SubscriptionId,
     },
-    /// A mirror has caught up: it may answer direct gets for its origin from now on.
-    MirrorCaughtUp,
+    /// A mirror begins or ceases to answer direct gets for its origin.
+    OriginGetsChanged,
     /// The store cannot go on: the disk is full, access is refused, or data is damaged.
     StoreFailed(StoreError),
     /// A warning for the log, to be rate-limited by text.

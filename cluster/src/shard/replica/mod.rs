@@ -42,9 +42,11 @@ use disk_reserve::FullServers;
 use jetstream::metadata::Metadata;
 use jetstream::shard::{
     AssetId, ConsumerId, DecodedState, GroupId, Incoming, JobId, Shard, ShardEvent, StreamId,
+    withdraw_mirror,
 };
 use jetstream::store::Scrubbed;
 use jetstream::store::error::StoreResult;
+use jetstream::stream::sourcing::Withdrawal;
 use jetstream::types::StreamState;
 use propose::Proposers;
 use pull_requests::NewPulls;
@@ -473,7 +475,7 @@ impl Replicas {
         self.scrub.record(outcome);
     }
 
-    /// Handles a message of a catch-up or about pull requests; `false` for other subjects.
+    /// Handles a message about a catch-up, pull requests or a mirror; `false` for other subjects.
     pub(crate) fn on_message(
         &mut self,
         subject: &str,
@@ -494,6 +496,12 @@ impl Replicas {
                 && let Some(replica) = self.consumers.get_mut(id)
             {
                 replica.hurry_election(cx);
+            }
+        } else if subject == Withdrawal::SUBJECT {
+            if let Ok(mirror) = serde_json::from_slice::<Withdrawal>(&message.payload)
+                && let Some(id) = cx.engine.hosted(&mirror.account, &mirror.stream)
+            {
+                cx.with_stream(id, withdraw_mirror);
             }
         } else if let Some(id) = cx.work.inboxes.get(subject) {
             if let Some(replica) = self.streams.get_mut(id) {

@@ -1,7 +1,7 @@
 //! An origin gives sequences that its copy has seen to other messages.
 //!
-//! A source then stores each message once. A mirror stops, says so, and leaves the new messages in
-//! the origin.
+//! A source then stores each message once. A mirror stops, says so, and leaves the new messages and
+//! the direct gets to the origin.
 
 use super::features::restore;
 use super::script::{merged, numbers};
@@ -23,19 +23,27 @@ fn publish(cluster: &mut TestCluster, count: usize) {
     cluster.seconds(3);
 }
 
+/// How many replicas of any stream answer the direct gets of `S`.
+fn answering(cluster: &TestCluster) -> usize {
+    cluster.server_subscriptions().iter().filter(|it| *it == "$JS.API.DIRECT.GET.S").count()
+}
+
 /// The copy `T` gets four messages of `S`. After the event, `S` gets five more.
 fn check(servers: usize, replicas: usize, retention: &str, event: Event, is_mirror: bool) {
     println!("{servers} servers, R{replicas}, {retention}, {event:?}, mirror: {is_mirror}");
     let mut cluster =
         if servers == 1 { TestCluster::standalone() } else { TestCluster::new(servers) };
     let storage = if event == Event::Restart { "memory" } else { "file" };
-    let origin = json!({ "retention": retention, "num_replicas": replicas, "storage": storage });
+    let origin = json!({
+        "retention": retention, "num_replicas": replicas, "storage": storage, "allow_direct": true
+    });
     let link = json!({ "name": "S" });
     let link = if is_mirror { json!({ "mirror": link }) } else { json!({ "sources": [link] }) };
     cluster.add_stream(origin.clone());
     cluster.add_stream(merged(json!({ "name": "T", "num_replicas": servers }), link));
     cluster.seconds(3);
     publish(&mut cluster, 1);
+    assert_eq!(answering(&cluster), if is_mirror { replicas + servers } else { replicas });
 
     match event {
         Event::Restore | Event::RestoreWithoutConsumers => {
@@ -71,6 +79,7 @@ fn check(servers: usize, replicas: usize, retention: &str, event: Event, is_mirr
     publish(&mut cluster, 5);
     cluster.seconds(40);
 
+    assert_eq!(answering(&cluster), replicas);
     let left = cluster.api(0, "STREAM.INFO.S", "")["state"]["messages"].as_u64();
     let copy = cluster.api(0, "STREAM.INFO.T", "");
     if is_mirror {
@@ -169,4 +178,26 @@ fn a_stream_that_refills_from_its_sources_begins_another_history() {
     cluster.fill(3..6);
     cluster.seconds(40);
     assert_eq!(cluster.content("T"), [numbers(0..3), numbers(2..6)].concat());
+}
+
+#[test]
+fn a_mirror_answers_no_gets_of_its_origin_until_it_is_past_a_message_that_it_refuses() {
+    let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
+    cluster.add_stream(json!({ "name": "T", "mirror": { "name": "S" }, "max_msg_size": 100 }));
+    publish(&mut cluster, 1);
+    cluster.send("s.a", "", &"x".repeat(200));
+    assert_eq!(answering(&cluster), 3);
+    cluster.step_down("T");
+    for _ in 0..20 {
+        cluster.seconds(1);
+        assert_eq!(answering(&cluster), 3);
+    }
+
+    cluster.edit("T", json!({ "max_msg_size": -1 }));
+    cluster.seconds(30);
+    assert_eq!(answering(&cluster), 6);
+    // The leader once gave up the origin's subjects at any update.
+    cluster.edit("T", json!({ "description": "changed" }));
+    cluster.seconds(3);
+    assert_eq!(answering(&cluster), 6);
 }

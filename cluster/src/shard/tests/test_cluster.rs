@@ -29,7 +29,7 @@ use sublist::subject::match_literal;
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
 /// The subjects that a Go server does not subscribe to.
-const OWN_PROTOCOLS: [&str; 7] = [
+const OWN_PROTOCOLS: [&str; 8] = [
     "$JSC.KNOWS.",
     "$JSC.PARKED.",
     "$JSC.PASSED.",
@@ -37,6 +37,7 @@ const OWN_PROTOCOLS: [&str; 7] = [
     "$JSC.REPAIR.",
     "$JSC.STORED.",
     "$JSC.WAKE",
+    "$JSC.WITHDRAW",
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,6 +1,6 @@
 //! A stream's subscriptions: its subjects, direct gets, its mirror or sources, and its consumers.
 
-use crate::config::{ConsumerConfig, StreamConfig};
+use crate::config::ConsumerConfig;
 use crate::consumer::subjects::{ack_subscription, next_subscription};
 use crate::shard::ids::GlobalStreamId;
 use crate::shard::scheduler::run_queue::{NextStep, Progress};
@@ -101,25 +101,12 @@ impl Subscriptions {
         let status = stream.replica_status();
         let serves = status.is_current && (stream.leads() || !status.avoids_gets);
         let own = config.allow_direct.then_some(self.stream.name.as_str());
-        // The leader of a mirror waits until it has caught up with the origin.
-        let origin = origin_of(config).filter(|_| !stream.leads());
-        let names = own.into_iter().chain(origin).filter(|_| serves);
+        let names = own.into_iter().chain(stream.served_origin()).filter(|_| serves);
         let wanted: Vec<_> = names.flat_map(|name| direct_subjects(name, self.id)).collect();
 
         for (subject, target) in self.direct.extract_if(.., |present| !wanted.contains(present)) {
             out.unsubscribe(&self.stream.account, &subject, target);
         }
-        self.add_direct(wanted, out);
-    }
-
-    /// Lets a mirror that has caught up serve direct gets for its origin too.
-    pub(crate) fn serve_origin_gets(&mut self, config: &StreamConfig, out: &mut dyn Host) {
-        if let Some(origin) = origin_of(config) {
-            self.add_direct(direct_subjects(origin, self.id), out);
-        }
-    }
-
-    fn add_direct(&mut self, wanted: Vec<(String, Target)>, out: &mut dyn Host) {
         for direct in wanted {
             if !self.direct.contains(&direct) {
                 self.subscribe(&direct.0, Some(DIRECT_QUEUE), direct.1, out);
@@ -264,12 +251,6 @@ impl SubjectChanges {
         self.added.retain(|subject| has.contains(subject));
         self.added.extend(after.iter().filter(|s| !had.contains(s)).cloned());
     }
-}
-
-/// The stream whose direct gets a mirror serves too.
-fn origin_of(config: &StreamConfig) -> Option<&str> {
-    let mirror = config.mirror.as_ref()?;
-    (config.mirror_direct && mirror.external.is_none()).then_some(&mirror.name)
 }
 
 /// The subjects for direct gets from a stream of that name.

@@ -90,7 +90,7 @@ impl StreamEntry {
         }
 
         let visible = self.stream.committed_sequence();
-        let mut has_caught_up = false;
+        let mut changes_gets = false;
         let mut failed = None;
         // Consumers that may have effects of their own now.
         let mut touched: Vec<ConsumerId> = Vec::new();
@@ -170,7 +170,7 @@ impl StreamEntry {
                     self.subscriptions.add_source(id, &subject, cx.out)
                 }
                 StreamEffect::Unsubscribe { id } => self.subscriptions.remove_source(id, cx.out),
-                StreamEffect::MirrorCaughtUp => has_caught_up = true,
+                StreamEffect::OriginGetsChanged => changes_gets = true,
                 StreamEffect::StoreFailed(error) => failed = Some(error),
                 StreamEffect::Warn(text) => cx.out.warn_rate_limited(&text),
             }
@@ -218,8 +218,8 @@ impl StreamEntry {
             self.spawn_rollup(cx);
         }
         cx.bound_kept_messages(self);
-        if has_caught_up {
-            self.subscriptions.serve_origin_gets(self.stream.config(), cx.out);
+        if changes_gets {
+            self.subscriptions.update_direct(&self.stream, cx.out);
         }
         if let Some(error) = failed {
             cx.commits.set_broken(self.id, error.needs_restart());

@@ -43,6 +43,16 @@ pub fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreRes
     store.sync_deleted(&state.deleted)
 }
 
+/// Has the replica of a mirror follow its leader's
+/// [`Withdrawal`](crate::stream::sourcing::Withdrawal).
+pub fn withdraw_mirror(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
+    entry.stream.withdraw(cx.now);
+    // A busy stream carries out its effects when it goes on.
+    if let StoreState::Free(_) = entry.store_state() {
+        entry.pump_stream(cx);
+    }
+}
+
 impl StreamEntry {
     /// Applies a committed configuration to a stream. The store of a replica that
     /// `stays_replicated` keeps its [`Limits`] until its log changes them.

@@ -139,6 +139,7 @@ impl Stream {
         number: usize,
         start: Option<&HistoryStart>,
         point: Option<&RestorePoint>,
+        now: Timestamp,
     ) -> bool {
         let comparison = self.compare_mirror(start, point);
         let Some(link) = self.sourcing.link_mut(number) else { return false };
@@ -166,7 +167,7 @@ impl Stream {
                 self.context.account, self.config.name, self.last_sequence
             ));
         }
-        self.set_divergence(number, divergence);
+        self.set_divergence(number, divergence, now);
         had_conflict || conflict.is_some()
     }
 
@@ -232,7 +233,7 @@ impl Stream {
             Err(error) => not_comparable(error),
         };
 
-        self.set_divergence(number, Some(error));
+        self.set_divergence(number, Some(error), now);
         if let Some(link) = self.sourcing.link_mut(number) {
             link.failed(None);
         }
@@ -240,7 +241,7 @@ impl Stream {
     }
 
     /// Sets why a mirror differs from its origin, and logs it if that is news.
-    fn set_divergence(&mut self, number: usize, divergence: Option<ApiError>) {
+    fn set_divergence(&mut self, number: usize, divergence: Option<ApiError>, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         let had_diverged = std::mem::replace(&mut link.divergence, divergence.clone()).is_some();
         if let Some(error) = divergence.filter(|_| !had_diverged) {
@@ -250,5 +251,6 @@ impl Stream {
                 self.context.account, self.config.name
             ));
         }
+        self.review_withdrawal(now);
     }
 }

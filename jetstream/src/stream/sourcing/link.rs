@@ -161,7 +161,7 @@ pub(super) struct Link {
     pub(super) error: Option<ApiError>,
     /// Why the origin's next message is not stored. Unlike `error`, it outlasts a new request.
     pub(super) refusal: Option<ApiError>,
-    /// Whether `MirrorCaughtUp` has been emitted.
+    /// Whether a mirror has come close enough to its origin to answer its direct gets.
     pub(super) has_caught_up: bool,
     /// Whether the origin has confirmed a consumer since the link began or was renamed.
     pub(super) has_consumer: bool,

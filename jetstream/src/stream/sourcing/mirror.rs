@@ -64,7 +64,7 @@ impl Stream {
         link.set_pending(delivery.pending);
         if self.config.mirror_direct && !link.has_caught_up && delivery.pending < CAUGHT_UP {
             link.has_caught_up = true;
-            self.outbox.push(StreamEffect::MirrorCaughtUp);
+            self.outbox.push(StreamEffect::OriginGetsChanged);
         }
 
         let Some(link) = self.sourcing.link(number) else { return };

@@ -10,6 +10,7 @@ mod info;
 mod link;
 mod mirror;
 pub mod names;
+mod origin_gets;
 mod recovery;
 mod request;
 mod restore_point;
@@ -20,6 +21,7 @@ mod succession;
 mod tests;
 
 pub use info::StreamSourceInfo;
+pub use origin_gets::Withdrawal;
 pub use restore_point::RestorePoint;
 
 use super::Stream;
@@ -53,17 +55,23 @@ pub(super) struct Sourcing {
     restore_point: Option<Box<RestorePoint>>,
     /// See [`Stream::set_emptied`].
     emptied: Option<Timestamp>,
+    /// When the last [`Withdrawal`] expires.
+    withdrawn_until: Option<Timestamp>,
+    /// When the leader that has made it makes the next one.
+    next_withdrawal: Option<Timestamp>,
 }
 
 impl Sourcing {
     pub(super) fn next_deadline(&self) -> Option<Timestamp> {
         let deletions = self.retired.iter().filter_map(|it| it.due);
-        self.links.iter().filter_map(Link::deadline).chain(deletions).min()
+        let others = deletions.chain(self.withdrawn_until).chain(self.next_withdrawal);
+        self.links.iter().filter_map(Link::deadline).chain(others).min()
     }
 
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         self.links.iter_mut().for_each(|link| link.clock_stepped(step));
         step.shift(self.retired.iter_mut().filter_map(|it| it.due.as_mut()));
+        step.shift(self.withdrawn_until.iter_mut().chain(&mut self.next_withdrawal));
     }
 
     fn link(&self, number: usize) -> Option<&Link> {
@@ -260,6 +268,7 @@ impl Stream {
     /// Runs the link timers that are due.
     pub(super) fn tick_sourcing(&mut self, now: Timestamp) {
         self.delete_retired(now);
+        self.review_withdrawal(now);
 
         let mut left = MAX_PER_TURN;
         for number in 0..self.sourcing.links.len() {
@@ -386,6 +395,7 @@ impl Stream {
                     if !is_valid || !error.is(ErrorKind::StreamStoreFailed) =>
                 {
                     link.record_refusal(error);
+                    self.review_withdrawal(now);
                 }
                 _ => link.refusal = None,
             }

@@ -262,7 +262,7 @@ impl Stream {
                 start.is_some_and(|it| self.resume_emptied(number, &it))
                     || point.is_some_and(|it| self.resume_restored(number, &it))
             }
-            Kind::Mirror => self.check_mirror(number, start.as_ref(), point.as_ref()),
+            Kind::Mirror => self.check_mirror(number, start.as_ref(), point.as_ref(), now),
         };
 
         let Some(link) = self.sourcing.link_mut(number) else { return false };

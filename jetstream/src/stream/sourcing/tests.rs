@@ -624,9 +624,9 @@ fn mirror_that_has_caught_up_says_so_once() {
     let on = connect(&mut bench, &requested, 0);
     let far = "$JS.ACK.O.C.1.1.1.1700000000000000000.10";
     let effects = receive(&mut bench, on, "foo", far, b"", "x");
-    assert!(!effects.contains(&StreamEffect::MirrorCaughtUp));
-    assert!(deliver(&mut bench, on, "foo", 2, 2, &[]).contains(&StreamEffect::MirrorCaughtUp));
-    assert!(!deliver(&mut bench, on, "foo", 3, 3, &[]).contains(&StreamEffect::MirrorCaughtUp));
+    assert!(!effects.contains(&StreamEffect::OriginGetsChanged));
+    assert!(deliver(&mut bench, on, "foo", 2, 2, &[]).contains(&StreamEffect::OriginGetsChanged));
+    assert!(!deliver(&mut bench, on, "foo", 3, 3, &[]).contains(&StreamEffect::OriginGetsChanged));
 }
 
 #[test]

@@ -1,0 +1,75 @@
+//! When a mirror answers the direct gets of its origin.
+//!
+//! Invariant: no replica does while the mirror differs from its origin or refuses its next message.
+//! Only the leader knows that, and repeats a [`Withdrawal`] to its followers for as long. Each one
+//! expires, so nothing is stored or revoked, and a Go server can take over.
+
+use crate::config::StreamConfig;
+use crate::stream::Stream;
+use crate::stream::message::StreamEffect;
+use crate::util::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// How often the leader repeats a withdrawal.
+const RENEWED_AFTER: Duration = Duration::from_secs(3);
+/// How long a withdrawal lasts. That covers an election, and the next leader's first request.
+const WITHDRAWN_FOR: Duration = Duration::from_secs(15);
+
+/// Tells the replicas of a mirror to leave direct gets to its origin.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Withdrawal {
+    /// The mirror's account.
+    pub account: String,
+    /// The mirror's name.
+    pub stream: String,
+}
+
+impl Withdrawal {
+    /// Its subject in the system account. Go servers do not subscribe to it.
+    pub const SUBJECT: &str = "$JSC.WITHDRAW";
+}
+
+/// The stream whose direct gets a mirror is configured to answer.
+fn origin_of(config: &StreamConfig) -> Option<&str> {
+    let mirror = config.mirror.as_ref()?;
+    (config.mirror_direct && mirror.external.is_none()).then_some(mirror.name.as_str())
+}
+
+impl Stream {
+    /// The origin whose direct gets this replica answers while it is current.
+    pub(crate) fn served_origin(&self) -> Option<&str> {
+        // A follower does not know how far the mirror lags.
+        let has_caught_up =
+            !self.leads() || self.sourcing.mirror().is_some_and(|link| link.has_caught_up);
+        origin_of(&self.config).filter(|_| has_caught_up && self.sourcing.withdrawn_until.is_none())
+    }
+
+    /// Stops answering the origin's direct gets for a while.
+    pub(crate) fn withdraw(&mut self, now: Timestamp) {
+        if self.sourcing.withdrawn_until.replace(now.saturating_add(WITHDRAWN_FOR)).is_none() {
+            self.outbox.push(StreamEffect::OriginGetsChanged);
+        }
+    }
+
+    /// Begins, renews or ends a withdrawal, as far as that is due.
+    pub(super) fn review_withdrawal(&mut self, now: Timestamp) {
+        self.sourcing.next_withdrawal = self.sourcing.next_withdrawal.filter(|at| *at > now);
+        let link = origin_of(&self.config).and_then(|_| self.sourcing.mirror());
+        let is_wrong = link.is_some_and(|it| it.divergence.is_some() || it.refusal.is_some());
+
+        if is_wrong && self.sourcing.next_withdrawal.is_none() {
+            self.sourcing.next_withdrawal = Some(now.saturating_add(RENEWED_AFTER));
+            self.withdraw(now);
+            if self.is_replicated() {
+                let account = self.context.account.clone();
+                let withdrawal = Withdrawal { account, stream: self.config.name.clone() };
+                let json = serde_json::json!(withdrawal).to_string().into_bytes();
+                let subject = Withdrawal::SUBJECT.to_owned();
+                self.outbox.push(StreamEffect::SystemAdvisory { subject, json });
+            }
+        } else if self.sourcing.withdrawn_until.take_if(|until| *until <= now).is_some() {
+            self.outbox.push(StreamEffect::OriginGetsChanged);
+        }
+    }
+}
