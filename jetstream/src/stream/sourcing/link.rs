@@ -125,8 +125,12 @@ pub(super) struct Link {
     /// When this stream stored the message after which the link has resumed, at the earliest;
     /// zero if unknown.
     pub(super) resumed_time: Timestamp,
+    /// When this stream stored that message at the latest; zero if unknown.
+    pub(super) resumed_by: Timestamp,
     /// Messages of this source may have been stored and removed without a record of its position.
     pub(super) is_position_lost: bool,
+    /// The stream had used no sequence when the link began, so no delivery can be a duplicate.
+    pub(super) began_empty: bool,
     /// The search for the position has failed, and must be repeated before the origin is asked.
     pub(super) is_position_unread: bool,
     /// The time of the origin's restore, and where the search for a later message of this source
@@ -158,7 +162,7 @@ pub(super) struct Link {
     pub(super) error: Option<ApiError>,
     /// Why the origin's next message is not stored. Unlike `error`, it outlasts a new request.
     pub(super) refusal: Option<ApiError>,
-    /// Whether `MirrorCaughtUp` has been emitted.
+    /// Whether a mirror has come close enough to its origin to answer its direct gets.
     pub(super) has_caught_up: bool,
     /// Whether the origin has confirmed a consumer since the link began or was renamed.
     pub(super) has_consumer: bool,
@@ -190,7 +194,9 @@ impl Link {
             former: None,
             taken_time: None,
             resumed_time: Timestamp::ZERO,
+            resumed_by: Timestamp::ZERO,
             is_position_lost: false,
+            began_empty: false,
             is_position_unread: false,
             search: None,
             stall: None,
@@ -292,6 +298,9 @@ impl Link {
         self.taken = position.sequence;
         self.next_sequence = position.sequence.saturating_add(1);
         self.resumed_time = position.stored;
+        if !position.stored.is_zero() {
+            self.resumed_by = position.stored;
+        }
         self.search = None;
         self.identity = position.identity;
         self.is_position_lost = false;

@@ -6,6 +6,7 @@ use super::link::{Level, Phase, REPEAT_INTERVAL, REPLY_TIMEOUT, RESET_TIMEOUT};
 use super::request::{self, CreateResponse, Kind, MAX_TEXT_BYTES};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use crate::consumer::config::request::set_earlier_start;
 use crate::headers;
 use crate::store::PurgeRequest;
 use crate::store::source_positions::usable_identity;
@@ -148,6 +149,8 @@ impl Stream {
             request::consumer_config(link.kind, name, deliver_subject, stream, account, domain);
         request::set_filters(&mut config, source);
 
+        // The ack floor of a durable counts the messages that this stream has lost.
+        let refills = link.began_empty && self.sourcing.emptied.is_some();
         let mut start_sequence = 0;
         let mut start_time = None;
         match link.kind {
@@ -180,6 +183,9 @@ impl Stream {
         } else if start_time.is_some() {
             config.deliver_policy = DeliverPolicy::ByStartTime;
             config.opt_start_time = start_time;
+        }
+        if refills {
+            set_earlier_start(&mut config);
         }
         config
     }
@@ -252,13 +258,13 @@ impl Stream {
 
         let start = HistoryStart::of_header(header);
         let point = RestorePoint::of_header(header);
-        link.knows_history = start.is_some();
+        link.knows_history = start.is_some() && point.as_ref().is_none_or(RestorePoint::has_end);
         let asks_again = match link.kind {
             Kind::Source => {
                 start.is_some_and(|it| self.resume_emptied(number, &it))
                     || point.is_some_and(|it| self.resume_restored(number, &it))
             }
-            Kind::Mirror => self.check_mirror(number, start.as_ref(), point.as_ref()),
+            Kind::Mirror => self.check_mirror(number, start.as_ref(), point.as_ref(), now),
         };
 
         let Some(link) = self.sourcing.link_mut(number) else { return false };
