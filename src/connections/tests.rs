@@ -459,6 +459,24 @@ mod routed_replies {
     }
 
     #[test]
+    fn the_prefix_of_a_consumer_is_passed_on_only_to_a_leafnode_that_takes_it() {
+        for (takes, prefix) in [(false, ""), (true, PREFIX)] {
+            let mut rig = Rig::new(CONFIG);
+            let route = rig.route("R", "");
+            let login = r#""name":"a","user":"a","pass":"p""#;
+            let hello = format!("CONNECT {{{login},\"routed_acks\":{takes}}}\r\n");
+            let leaf = rig.connect(Listener::Leaf, &hello);
+            rig.ask(leaf, "LS+ news\r\n");
+
+            for reply in ["$JS.ACK.S.C.1.1.1.1.0@stored", "$JS.FC.S.C.x"] {
+                rig.ask(route, &format!("RMSG A news {PREFIX}{reply} 0\r\n\r\n"));
+                let output = rig.ask(leaf, "");
+                assert!(output.contains(&format!("LMSG news {prefix}{reply} 0\r\n")), "{output}");
+            }
+        }
+    }
+
+    #[test]
     fn a_leafnode_may_respond_with_or_without_the_prefix() {
         let mut rig = Rig::new(CONFIG);
         let route = rig.route("R", "");

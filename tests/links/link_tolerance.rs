@@ -36,6 +36,31 @@ fn fields_of_later_versions_are_ignored_on_links_and_in_the_system_account() {
         request A/sys $SYS.REQ.SERVER.PING {%later} => statsz.active_servers=2"#);
 }
 
+/// A client may not use the reply subject of a delivery, so that of flow control stands for both.
+#[test]
+fn the_reply_subject_of_a_consumer_gets_a_prefix_only_for_a_gateway_that_takes_it() {
+    run(r#"listen P
+        start A gateway=A:B/P {trace: true}
+        ours A
+        accept g P {"gateway":"B","server_id":"G","gateway_nrp":true,"gateway_iom":true}
+        g~ INFO
+        g> RS+ $G svc
+        gateway i A {"server_id":"I"}
+        client a A
+        a: SUB $JS.FC.> 1~PUB svc $JS.FC.S.C.x 0~~
+        log A ->> [RMSG $G svc $JS.FC.S.C.x 0]"#);
+    run("start A gateway=A {trace: true}
+        start B gateway=B:A
+        ours A,B
+        gateways A,B=1/1
+        client s B
+        s> SUB svc 1
+        interest A svc 1
+        client a A
+        a: SUB $JS.FC.> 1~PUB svc $JS.FC.S.C.x 0~~
+        log A ->> [RMSG $G svc _GR_.");
+}
+
 #[test]
 fn the_way_back_of_a_reply_is_added_and_remembered_only_for_a_while() {
     run("start A gateway=A {trace: true}

@@ -143,6 +143,8 @@ pub struct Link {
     pub one_account: bool,
     /// A route whose peer understands the names of leaf clusters.
     pub takes_origins: bool,
+    /// The peer takes a consumer's reply subjects with a routing prefix.
+    pub takes_routed_acks: bool,
     /// This server is the hub on a leafnode connection.
     pub hub: bool,
     /// The leaf cluster at the other end of a leafnode connection, or empty.
@@ -276,6 +278,12 @@ impl Link {
         self.stage(stager, account, origin, message, queues, share)
     }
 
+    /// Whether this reply subject may get a routing prefix. Behind one, the imports of a Go server
+    /// do not recognize a delivery: they show the wrong subject, and lose the acknowledgement.
+    fn may_prefix(&self, reply: &[u8]) -> bool {
+        self.takes_routed_acks || !(reply.starts_with(b"$JS.ACK.") || reply.starts_with(b"$JS.FC."))
+    }
+
     /// Does the work of [`Link::send`] for a message that is to go out as it is.
     fn stage(
         &self,
@@ -302,11 +310,13 @@ impl Link {
 
         let prefixed;
         let reply = match (self.kind, message.far_reply) {
-            (Kind::Router, Some(far)) => far,
+            (Kind::Router, Some(far)) if self.may_prefix(message.reply) => far,
             // Keep the routing prefix: the leafnode's reply comes back through this hub.
-            (Kind::Leaf, Some(far)) if self.hub => far,
+            (Kind::Leaf, Some(far)) if self.hub && self.may_prefix(message.reply) => far,
             (Kind::Gateway, _)
-                if !message.reply.is_empty() && account.has_recent_interest(message.reply) =>
+                if !message.reply.is_empty()
+                    && self.may_prefix(message.reply)
+                    && account.has_recent_interest(message.reply) =>
             {
                 prefixed = [&*self.reply_prefix, message.reply].concat();
                 &prefixed

@@ -192,6 +192,7 @@ impl Gateways {
             gateway_url: self.url(),
             gateway_nrp: true,
             gateway_iom: true,
+            routed_acks: true,
             ..Info::default()
         }
     }

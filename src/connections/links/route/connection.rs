@@ -210,6 +210,7 @@ impl Route {
             traces: registration.protocol >= TRACES_SINCE,
             one_account: link_state.rules.one_account,
             takes_origins: registration.takes_origins,
+            takes_routed_acks: registration.takes_routed_acks,
             name_hash: name_hash(&registration.server_id, HASH_LENGTH),
             ..link_state.new_link(io, shown)
         });

@@ -136,6 +136,7 @@ struct Bound {
     isolated: bool,
     headers: bool,
     protocol: i64,
+    takes_routed_acks: bool,
     cluster: String,
     server_id: String,
     server_name: String,
@@ -415,6 +416,7 @@ impl Leaf {
             server_name: own.server_name.clone(),
             version: VERSION.to_owned(),
             proto: crate::connections::links::route::manager::LINK_PROTOCOL,
+            routed_acks: true,
             git_commit: GIT_COMMIT.to_owned(),
             go: RUNTIME.to_owned(),
             host: acceptor.host.clone(),
@@ -590,6 +592,7 @@ impl Leaf {
         let link = Arc::new(Link {
             headers: bound.headers,
             traces: bound.protocol >= TRACES_SINCE,
+            takes_routed_acks: bound.takes_routed_acks,
             one_account: true,
             hub,
             cluster: bound.cluster.as_bytes().into(),

@@ -141,6 +141,7 @@ impl Leaf {
                 .to_owned(),
             remote_account: options.local_account.clone(),
             protocol: crate::connections::links::route::manager::LINK_PROTOCOL,
+            routed_acks: true,
             ..LeafConnect::default()
         };
         if let Err(error) = self.sign(&mut connect, &info.nonce) {
@@ -232,6 +233,7 @@ impl Leaf {
             isolated: options.local_isolation || server.core().options().leafnode.isolate_interest,
             headers: first.headers && server.core().info().headers,
             protocol: first.proto,
+            takes_routed_acks: first.routed_acks,
             cluster: first.cluster.clone(),
             server_id: first.server_id.clone(),
             server_name: first.server_name.clone(),
