@@ -2,6 +2,7 @@
 //! turn.
 
 use crate::util::work_counter;
+use bytes::Bytes;
 use parser::headers as block;
 pub use parser::headers::without_status;
 
@@ -132,6 +133,19 @@ pub fn append(header: &mut Vec<u8>, name: &str, value: &str) {
 /// Line breaks in `value` would end the field: they become spaces.
 pub fn set(header: &mut Vec<u8>, name: &str, value: &str) {
     *header = block::set(header, name.as_bytes(), value.as_bytes());
+}
+
+/// Returns a stored header without its `Nats-Expected-` and `Nats-Batch-` fields. They were
+/// conditions for the stream that has stored the message, and the next one would refuse it.
+pub(crate) fn without_conditions(header: &Bytes) -> Bytes {
+    let has = |prefix: &str| memchr::memmem::find(header, prefix.as_bytes()).is_some();
+    if !has("Nats-Expected-") && !has("Nats-Batch-") {
+        return header.clone();
+    }
+    let mut rest = header.to_vec();
+    remove_with_prefix(&mut rest, "Nats-Expected-");
+    remove_with_prefix(&mut rest, "Nats-Batch-");
+    rest.into()
 }
 
 #[cfg(test)]

@@ -83,7 +83,7 @@ impl Stream {
         stored_header: &Bytes,
         stored: &Stored,
     ) -> Outbound {
-        let mut header = open_block(stored_header, 128);
+        let mut header = open_block(&headers::without_conditions(stored_header), 128);
         put(&mut header, headers::STREAM, &self.config.name);
         put_bytes(&mut header, headers::SUBJECT, &proposal.subject);
         put(&mut header, headers::SEQUENCE, stored.sequence);

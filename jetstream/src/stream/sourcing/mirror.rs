@@ -13,18 +13,6 @@ use bytes::Bytes;
 /// A mirror this many messages behind may answer for its origin.
 const CAUGHT_UP: u64 = 10;
 
-/// Removes the `Nats-Expected-` and `Nats-Batch-` headers, which applied only to the origin.
-pub(super) fn stripped(header: &Bytes) -> Bytes {
-    let has = |prefix: &str| memchr::memmem::find(header, prefix.as_bytes()).is_some();
-    if !has("Nats-Expected-") && !has("Nats-Batch-") {
-        return header.clone();
-    }
-    let mut rest = header.to_vec();
-    headers::remove_with_prefix(&mut rest, "Nats-Expected-");
-    headers::remove_with_prefix(&mut rest, "Nats-Batch-");
-    rest.into()
-}
-
 impl Stream {
     /// Takes in a message of the mirrored stream, which keeps its sequence and time.
     pub(super) fn mirror_delivered(&mut self, number: usize, message: Inbound, now: Timestamp) {
@@ -72,7 +60,7 @@ impl Stream {
         let inbound = Inbound {
             subject: link.transformed(&message.subject, || random.bits()),
             reply: Bytes::new(),
-            header: stripped(&message.header),
+            header: headers::without_conditions(&message.header),
             payload: message.payload,
             from: Origin::Mirror,
         };

@@ -1,7 +1,6 @@
 //! Deliveries of sources.
 
 use super::delivery::{Delivery, source_header};
-use super::mirror::stripped;
 use crate::api::error::ErrorKind;
 use crate::headers;
 use crate::stream::Stream;
@@ -48,7 +47,7 @@ impl Stream {
         link.taken_time = Some(delivery.timestamp);
         link.set_pending(delivery.pending);
 
-        let mut header = stripped(&message.header).to_vec();
+        let mut header = headers::without_conditions(&message.header).to_vec();
         headers::remove(&mut header, headers::STREAM_SOURCE);
         let (name, identity) = (&link.index_name, &link.identity);
         let value = source_header(name, delivery.stream_sequence, &message.subject, identity);

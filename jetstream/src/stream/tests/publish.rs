@@ -394,6 +394,31 @@ fn republished_message_tells_where_it_is_stored_and_comes_before_the_ack() {
     );
 }
 
+/// A stream that captured them refused them, and nobody was told.
+#[test]
+fn republished_messages_have_no_conditions() {
+    for fields in [
+        &[("Nats-Expected-Stream", "S")][..],
+        &[("Nats-Expected-Last-Sequence", "0")],
+        &[("Nats-Expected-Last-Subject-Sequence", "0")],
+        &[("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "1")],
+    ] {
+        let republish = RePublish {
+            source: "foo".to_owned(),
+            destination: "rp".to_owned(),
+            headers_only: false,
+        };
+        let mut bench = Bench::new(StreamConfig {
+            republish: Some(republish),
+            allow_atomic: true,
+            ..config(&["foo"])
+        });
+        let (_, sent) = bench.publish_all("foo", fields, "hello", "reply");
+        let message = sent.iter().find(|it| it.subject == "rp").expect("a republished message");
+        assert!(message.header.starts_with(b"NATS/1.0\r\nNats-Stream: S\r\n"), "{message:?}");
+    }
+}
+
 #[test]
 fn republish_to_something_that_is_no_subject_is_suppressed() {
     let mut bench = Bench::new(StreamConfig {

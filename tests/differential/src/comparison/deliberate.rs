@@ -352,6 +352,23 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "A republished message has no `Nats-Expected-` and `Nats-Batch-` headers",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |_, at| {
+            let is_condition =
+                |name: &str| name.contains("Nats-Expected-") || name.contains("Nats-Batch-");
+            let [ours, theirs] = [&at.left, &at.right]
+                .map(|side| side.as_ref().and_then(Value::as_str).unwrap_or_default().split(' '));
+            let is_left_out = if at.has("/headers/order") {
+                theirs.filter(|name| !is_condition(name)).eq(ours)
+            } else {
+                at.left.is_none() && is_condition(&at.path)
+            };
+            at.has(" copy.>/") && is_left_out
+        },
+    },
+    Deliberate {
         sentence: "A `republish` without `dest` republishes nothing",
         effect: Effect::Diverges,
         modes: WITH_GO,
