@@ -130,6 +130,28 @@ fn a_change_to_interest_keeps_what_a_full_copy_has_refused() {
     assert_eq!((server.messages("T"), server.messages("O")), (4, 0));
 }
 
+/// The copy asked again before flow control came, so it acknowledged only every 1,000 messages.
+#[test]
+fn an_origin_releases_what_a_full_copy_has_stored() {
+    for (retention, pending) in [("interest", -1), ("workqueue", -1), ("workqueue", 5)] {
+        for mut copy in copies() {
+            let mut server = with_origin(retention);
+            server.change("O", &json!({"consumer_limits": {"max_ack_pending": pending}}));
+            copy["max_msgs"] = 1.into();
+            copy["discard"] = "new".into();
+            server.stream(copy.clone());
+            server.seconds(3);
+            server.publish_many("o.a", 9);
+            for room in [2_u64, 5, 9] {
+                server.change("T", &json!({"max_msgs": room}));
+                server.seconds(6);
+                let held = (server.messages("T"), server.messages("O"));
+                assert_eq!(held, (room, 9 - room), "{retention} {pending} {copy}");
+            }
+        }
+    }
+}
+
 #[test]
 fn a_change_to_interest_waits_five_minutes_for_a_source_that_has_just_left() {
     for restarts in [false, true] {

@@ -73,6 +73,9 @@ pub(super) enum Phase {
         deliveries: SubscriptionId,
         /// A new request would reset this consumer, instead of creating a second one.
         is_durable: bool,
+        /// The stream has refused a delivery. Until this time the link only waits for flow control,
+        /// to acknowledge the earlier ones.
+        drains_until: Option<Timestamp>,
     },
 }
 
@@ -257,6 +260,22 @@ impl Link {
         matches!(self.phase, Phase::Receiving { is_durable: true, .. })
     }
 
+    /// After a refusal, spends the time until the next request may be made on waiting for flow
+    /// control. A request resets a durable to its ack floor, so a stream that is always nearly full
+    /// would otherwise release nothing at its origin.
+    pub(super) fn start_draining(&mut self, now: Timestamp) {
+        let owes_ack = self.delivered > 0 && self.ack_floor != Some(self.origin_sequence);
+        let next_request = self.last_request.map(|last| last.saturating_add(MIN_INTERVAL));
+        if let Phase::Receiving { is_durable: true, drains_until, .. } = &mut self.phase {
+            *drains_until = next_request.filter(|next| owes_ack && now < *next);
+        }
+    }
+
+    /// Whether the link drops deliveries; see [`Link::start_draining`].
+    pub(super) fn is_draining(&self) -> bool {
+        matches!(self.phase, Phase::Receiving { drains_until: Some(_), .. })
+    }
+
     /// Whether a first delivery shows that the durable consumer has started again. It may then be
     /// that of another stream, under the same name and subject, and only a request can tell.
     pub(super) fn counts_anew(&self, delivery: &Delivery<'_>) -> bool {
@@ -318,7 +337,7 @@ impl Link {
         self.stall = Some((origin_sequence, silence));
         self.next_sequence = origin_sequence.saturating_add(1);
 
-        if let Phase::Receiving { deliveries, is_durable: false } = self.phase {
+        if let Phase::Receiving { deliveries, is_durable: false, .. } = self.phase {
             let name = self.consumer.clone();
             self.silent = Some(SilentConsumer { deliveries, name, origin_sequence });
             self.phase = Phase::Idle;
@@ -330,7 +349,7 @@ impl Link {
         let Some(SilentConsumer { deliveries, name, origin_sequence }) = self.silent.take() else {
             return;
         };
-        self.phase = Phase::Receiving { deliveries, is_durable: false };
+        self.phase = Phase::Receiving { deliveries, is_durable: false, drains_until: None };
         self.consumer = name;
         self.origin_sequence = origin_sequence;
         self.last_seen = Some(now);
@@ -405,7 +424,7 @@ impl Link {
         now: Timestamp,
     ) {
         let is_durable = is_durable || self.source.consumer.is_some();
-        self.phase = Phase::Receiving { deliveries, is_durable };
+        self.phase = Phase::Receiving { deliveries, is_durable, drains_until: None };
         self.unanswered = None;
         self.consumer = Bytes::copy_from_slice(name.as_bytes());
         self.delivered = 0;
@@ -419,7 +438,9 @@ impl Link {
         step.shift(self.last_seen.iter_mut().chain(&mut self.last_request));
         step.shift(self.unanswered.iter_mut().map(|(_, since)| since));
         match &mut self.phase {
-            Phase::Waiting { until, .. } | Phase::Asking { until, .. } => step.shift([until]),
+            Phase::Waiting { until, .. }
+            | Phase::Asking { until, .. }
+            | Phase::Receiving { drains_until: Some(until), .. } => step.shift([until]),
             Phase::Idle | Phase::Receiving { .. } => {}
         }
     }
@@ -431,7 +452,9 @@ impl Link {
             Phase::Asking { until, interval, requested: Some(_), .. } => {
                 self.last_request.map(|sent| sent.saturating_add(*interval).min(*until))
             }
-            Phase::Waiting { until, .. } | Phase::Asking { until, .. } => Some(*until),
+            Phase::Waiting { until, .. }
+            | Phase::Asking { until, .. }
+            | Phase::Receiving { drains_until: Some(until), .. } => Some(*until),
             Phase::Receiving { .. } => {
                 let silence = self.stall.map_or(STALLED_AFTER, |(_, silence)| silence);
                 self.last_seen.map(|last_seen| last_seen.saturating_add(silence))

@@ -24,6 +24,9 @@ impl Stream {
         if link.counts_anew(&delivery) {
             return self.retry(number, now);
         }
+        if link.is_draining() {
+            return;
+        }
 
         let lag = link.lag;
         let origin_sequence = link.origin_sequence;
@@ -79,6 +82,7 @@ impl Stream {
                 if let Some(link) = self.sourcing.link_mut(number) {
                     link.delivered = delivered;
                     link.origin_sequence = origin_sequence;
+                    link.start_draining(now);
                 }
             }
             Published::OutOfSequence => {

@@ -287,6 +287,7 @@ impl Stream {
                     self.retry(number, now);
                     self.probe(number);
                 }
+                Phase::Receiving { drains_until: Some(_), .. } => self.retry(number, now),
                 Phase::Receiving { .. } => {
                     link.stalled();
                     self.retry(number, now);
@@ -390,21 +391,31 @@ impl Stream {
         published
     }
 
+    /// Acknowledges what a link has stored.
+    fn answer_flow_control(&mut self, number: usize, reply: Bytes, now: Timestamp) {
+        let Some(link) = self.sourcing.link_mut(number) else { return };
+        if !is_flow_control_reply(&reply) {
+            return;
+        }
+
+        let mut header = b"NATS/1.0\r\n".to_vec();
+        super::republish::put(&mut header, headers::LAST_CONSUMER, link.delivered);
+        super::republish::put(&mut header, headers::LAST_STREAM, link.origin_sequence);
+        header.extend_from_slice(b"\r\n");
+        link.ack_floor = link.ack_floor.and(Some(link.origin_sequence));
+        let is_drained = link.is_draining();
+        // The reply must not leave before what it acknowledges is durable.
+        self.send_held(Outbound::status(reply, header));
+        if is_drained {
+            self.retry(number, now);
+        }
+    }
+
     /// Answers flow control, and uses heartbeats to detect lost deliveries.
     fn control(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         if !message.reply.is_empty() {
-            if !is_flow_control_reply(&message.reply) {
-                return;
-            }
-            // The reply acknowledges what is stored, so it must not leave before that is durable.
-            let mut header = b"NATS/1.0\r\n".to_vec();
-            super::republish::put(&mut header, headers::LAST_CONSUMER, link.delivered);
-            super::republish::put(&mut header, headers::LAST_STREAM, link.origin_sequence);
-            header.extend_from_slice(b"\r\n");
-            link.ack_floor = link.ack_floor.and(Some(link.origin_sequence));
-            self.send_held(Outbound::status(message.reply.clone(), header));
-            return;
+            return self.answer_flow_control(number, message.reply.clone(), now);
         }
 
         let wanted = headers::value(&message.header, headers::CONSUMER_STALLED);
@@ -420,7 +431,12 @@ impl Stream {
         // A durable consumer may have been made anew, under the same name and subject.
         let starts_anew = delivered == 0 && link.is_durable();
         let has_ended = message.header == headers::ORIGIN_STEPS_DOWN;
-        if has_ended || ((delivered > 0 || starts_anew) && delivered != link.delivered) {
+        if link.is_draining() && delivered > link.delivered {
+            // A request for flow control follows the heartbeat, unless an earlier one is open.
+            if let Some(reply) = wanted {
+                self.answer_flow_control(number, reply, now);
+            }
+        } else if has_ended || ((delivered > 0 || starts_anew) && delivered != link.delivered) {
             link.next_sequence = link.origin_sequence.saturating_add(1);
             self.retry(number, now);
         } else if let Some(reply) = wanted.filter(|reply| is_flow_control_reply(reply)) {

@@ -22,6 +22,9 @@ impl Stream {
             link.next_sequence = link.origin_sequence.saturating_add(1);
             return self.retry(number, now);
         }
+        if link.is_draining() {
+            return;
+        }
 
         let origin_sequence = link.origin_sequence;
         let taken = link.taken;
@@ -86,6 +89,10 @@ impl Stream {
                     link.taken = taken;
                     link.taken_time = taken_time;
                     link.next_sequence = delivery.stream_sequence;
+                    link.start_draining(now);
+                    if link.is_draining() {
+                        return;
+                    }
                 }
                 self.retry(number, now);
             }

@@ -359,7 +359,8 @@ fn silent_origin_is_asked_anew() {
 /// The last sequence that the stream acknowledges to its origin.
 fn acknowledged(bench: &mut Bench, on: SubscriptionId) -> String {
     let request = b"NATS/1.0 100 FlowControl Request\r\n\r\n";
-    let effects = receive(bench, on, "", "$JS.FC.O.C.z", request, "");
+    let mut effects = receive(bench, on, "", "$JS.FC.O.C.z", request, "");
+    effects.retain(|effect| matches!(effect, StreamEffect::Send(_)));
     let [StreamEffect::Send(reply)] = &effects[..] else { panic!("{effects:?}") };
     let last = headers::value(&reply.header, headers::LAST_STREAM).expect("a sequence");
     String::from_utf8_lossy(last).into_owned()
@@ -1064,6 +1065,34 @@ fn offer_durable(
     let body =
         serde_json::json!({ "name": "C", "config": config, "delivered": { "stream_seq": start } });
     subscription_in(&receive(bench, request.responses, "", "", &header(fields), &body.to_string()))
+}
+
+#[test]
+fn a_full_copy_waits_for_flow_control_until_its_next_request() {
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        for end in ["flow control", "restart", "time"] {
+            let discard = DiscardPolicy::New;
+            let mut bench = Bench::new(StreamConfig { max_msgs: 1, discard, ..config.clone() });
+            let asked = request(&mut bench);
+            let on = offer_durable(&mut bench, &asked, 0, &[]).expect("a subscription");
+            deliver(&mut bench, on, "foo", 1, 1, &[]);
+            deliver(&mut bench, on, "foo", 2, 2, &[]);
+            bench.stream.remove(sequence(1), bench.now).expect("open");
+            deliver(&mut bench, on, "foo", 3, 3, &[]);
+            let heartbeat = b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 3\r\n\r\n";
+            receive(&mut bench, on, "", "", heartbeat, "");
+            assert!(bench.held().is_empty());
+
+            if end == "flow control" {
+                assert_eq!(acknowledged(&mut bench, on), "1");
+            } else if end == "restart" {
+                deliver(&mut bench, on, "foo", 1, 1, &[]);
+            }
+            assert_eq!(is_waiting(&bench), end != "time", "{end}");
+            let asked = requests(&mut bench, seconds(3));
+            assert_eq!(asked[0].config()["opt_start_seq"], 2, "{end}");
+        }
+    }
 }
 
 /// A copy that has the messages 1 to 3, and asks for its durable consumer again.
