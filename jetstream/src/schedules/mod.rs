@@ -512,9 +512,8 @@ fn scheduled_message(
     let target = Bytes::copy_from_slice(target);
     let rollup = text(headers::value(header, headers::SCHEDULE_ROLLUP));
 
-    let mut header = content.header().to_vec();
+    let mut header = headers::without_conditions(&content.header_bytes()).to_vec();
     headers::remove_with_prefix(&mut header, "Nats-Schedule");
-    headers::remove_with_prefix(&mut header, "Nats-Expected-");
     headers::remove(&mut header, headers::MESSAGE_ID);
     headers::remove(&mut header, headers::TTL);
     headers::remove(&mut header, headers::ROLLUP);

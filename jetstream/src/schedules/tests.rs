@@ -55,7 +55,7 @@ fn header_of(message: &ScheduledMessage) -> &str {
 #[test]
 fn one_shot_is_published_once_and_asks_for_its_purge() {
     let (mut schedules, mut messages) = Default::default();
-    let fields = "A: b\r\nNats-Schedule: @at 1970-01-01T00:01:40Z\r\nNats-Schedule-Target: out\r\nNats-Msg-Id: x\r\nNats-Expected-Stream: S\r\nNats-TTL: 5\r\nNats-Rollup: sub\r\nNats-Schedule-TTL: 1m\r\nNats-Schedule-Rollup: all";
+    let fields = "A: b\r\nNats-Schedule: @at 1970-01-01T00:01:40Z\r\nNats-Schedule-Target: out\r\nNats-Msg-Id: x\r\nNats-Expected-Stream: S\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: 1\r\nNats-TTL: 5\r\nNats-Rollup: sub\r\nNats-Schedule-TTL: 1m\r\nNats-Schedule-Rollup: all";
     store(&mut schedules, &mut messages, 10, (1, "in", fields));
     assert_eq!(schedules.next_deadline(), Some(at(100)));
     assert_eq!(schedules.fire(at(99), &mut messages), []);
