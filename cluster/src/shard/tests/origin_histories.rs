@@ -201,3 +201,41 @@ fn a_mirror_answers_no_gets_of_its_origin_until_it_is_past_a_message_that_it_ref
     cluster.seconds(3);
     assert_eq!(answering(&cluster), 6);
 }
+
+/// It answered at random that the origin's other keys had no value.
+#[test]
+fn a_partial_mirror_answers_gets_only_for_the_subjects_that_it_has_in_full() {
+    for (part, expected) in [
+        (json!({ "filter_subject": ">" }), &["", ".>"][..]),
+        (json!({ "filter_subject": "s.a" }), &[".s.a"]),
+        (json!({ "subject_transforms": [{ "src": "s.a" }, { "src": "s.b" }] }), &[".s.a", ".s.b"]),
+        (json!({ "subject_transforms": [{ "src": "s.a", "dest": "s.b" }] }), &[]),
+        (json!({ "opt_start_seq": 2 }), &[]),
+    ] {
+        let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
+        let mirror = merged(json!({ "name": "S" }), part);
+        cluster.add_stream(json!({ "name": "T", "mirror": mirror }));
+        publish(&mut cluster, 2);
+        cluster.call_ok("STREAM.DELETE.S", Value::Null);
+        cluster.seconds(1);
+
+        let all = cluster.server_subscriptions();
+        let mut served: Vec<&str> =
+            all.iter().filter_map(|it| it.strip_prefix("$JS.API.DIRECT.GET.S")).collect();
+        served.dedup();
+        assert_eq!(served, expected, "{mirror}");
+    }
+}
+
+#[test]
+fn the_followers_of_a_new_mirror_answer_no_gets_while_it_is_far_behind() {
+    let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
+    cluster.send_all(&vec![("s.a", "", ""); 1_100]);
+    let mirror = json!({ "name": "S" });
+    cluster.add_stream(json!({ "name": "T", "mirror": mirror, "max_msgs": 1, "discard": "new" }));
+    cluster.seconds(3);
+    assert_eq!(answering(&cluster), 3);
+    cluster.edit("T", json!({ "max_msgs": -1 }));
+    cluster.seconds(30);
+    assert_eq!(answering(&cluster), 6);
+}

@@ -100,9 +100,10 @@ impl Subscriptions {
         let config = stream.config();
         let status = stream.replica_status();
         let serves = status.is_current && (stream.leads() || !status.avoids_gets);
-        let own = config.allow_direct.then_some(self.stream.name.as_str());
+        let own = config.allow_direct.then(|| (self.stream.name.as_str(), vec![">"]));
         let names = own.into_iter().chain(stream.served_origin()).filter(|_| serves);
-        let wanted: Vec<_> = names.flat_map(|name| direct_subjects(name, self.id)).collect();
+        let wanted: Vec<_> =
+            names.flat_map(|(name, filters)| direct_subjects(name, &filters, self.id)).collect();
 
         for (subject, target) in self.direct.extract_if(.., |present| !wanted.contains(present)) {
             out.unsubscribe(&self.stream.account, &subject, target);
@@ -253,12 +254,17 @@ impl SubjectChanges {
     }
 }
 
-/// The subjects for direct gets from a stream of that name.
-fn direct_subjects(name: &str, id: StreamId) -> Vec<(String, Target)> {
-    vec![
-        (format!("$JS.API.DIRECT.GET.{name}"), Target::DirectGet(id)),
-        (format!("$JS.API.DIRECT.GET.{name}.>"), Target::DirectGetLast(id)),
-    ]
+/// The subjects for direct gets of these filters from a stream of that name.
+fn direct_subjects(name: &str, filters: &[&str], id: StreamId) -> Vec<(String, Target)> {
+    let mut subjects = Vec::new();
+    // The body of such a request may ask for any message.
+    if filters.contains(&">") {
+        subjects.push((format!("$JS.API.DIRECT.GET.{name}"), Target::DirectGet(id)));
+    }
+    for filter in filters {
+        subjects.push((format!("$JS.API.DIRECT.GET.{name}.{filter}"), Target::DirectGetLast(id)));
+    }
+    subjects
 }
 
 #[cfg(test)]

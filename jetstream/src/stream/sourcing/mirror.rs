@@ -1,6 +1,7 @@
 //! Deliveries of a mirror's origin.
 
 use super::delivery::Delivery;
+use super::origin_gets::is_backfilling;
 use crate::headers;
 use crate::store::error::StoreResult;
 use crate::stream::Stream;
@@ -56,6 +57,8 @@ impl Stream {
         if self.config.mirror_direct && !link.has_caught_up && delivery.pending < CAUGHT_UP {
             link.has_caught_up = true;
             self.outbox.push(StreamEffect::OriginGetsChanged);
+        } else if self.config.mirror_direct && is_backfilling(link) {
+            self.review_withdrawal(now);
         }
 
         let Some(link) = self.sourcing.link(number) else { return };
