@@ -20,6 +20,7 @@ pub mod deletes;
 pub mod error;
 pub mod file;
 pub mod filter;
+pub(crate) mod former_sources;
 pub(crate) mod lease;
 pub mod limits;
 pub(crate) mod markers;

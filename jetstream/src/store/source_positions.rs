@@ -15,8 +15,9 @@
 //! A Go server writes no such entries, and passes no positions to replicas or backups. The position
 //! of a source that it leaves out is *lost*: its messages may have been stored and removed.
 
-use crate::config::{StreamConfig, StreamSource};
+use crate::config::{RetentionPolicy, StreamConfig, StreamSource};
 use crate::headers;
+use crate::store::former_sources::{FormerSources, Predecessor, removed_sources};
 use crate::store::timewheel::{WheelDecodeError, put_header, take_header};
 use crate::stream::sourcing::names::index_name;
 use crate::util::time::Timestamp;
@@ -49,6 +50,7 @@ pub type ExportedPositions = BTreeMap<String, Option<SourcePosition>>;
 pub struct SourcePositions {
     /// All configured sources. `None` if the position is lost.
     sources: BTreeMap<Vec<u8>, Option<SourcePosition>>,
+    former: FormerSources,
     /// A scratch buffer for the index name, reused for each sourced message.
     wanted: Vec<u8>,
 }
@@ -71,6 +73,29 @@ impl SourcePositions {
                 (name, position)
             })
             .collect();
+    }
+
+    /// Follows an update of the configuration, and remembers how far the removed sources had come.
+    pub(crate) fn update(&mut self, old: &StreamConfig, new: &StreamConfig) {
+        for (name, key) in removed_sources(old, new) {
+            if let Some(position) = self.get(&name).cloned() {
+                self.former.insert(key.as_bytes(), position);
+            }
+        }
+        if new.retention == RetentionPolicy::Limits {
+            self.former = FormerSources::default();
+        }
+        self.follow(&new.sources);
+    }
+
+    /// The former sources whose messages `source` does not store again.
+    pub(crate) fn predecessors(&self, source: &StreamSource) -> Vec<Predecessor> {
+        self.former.predecessors(source)
+    }
+
+    /// Whether any former source is remembered.
+    pub(crate) fn has_former(&self) -> bool {
+        self.former.entries().next().is_some()
     }
 
     /// Adds the sources that are new.
@@ -172,16 +197,22 @@ impl SourcePositions {
 
     /// All positions, for another store of the same stream.
     pub fn export(&self) -> ExportedPositions {
-        let text = |name| String::from_utf8_lossy(name).into_owned();
-        self.sources.iter().map(|(name, position)| (text(name), position.clone())).collect()
+        let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
+        let present = self.sources.iter().map(|(name, at)| (text(name), at.clone()));
+        let former = self.former.entries().map(|(key, at)| (text(key), Some(at.clone())));
+        present.chain(former).collect()
     }
 
     /// Takes over the positions of the store from which this one has got its messages. Without
     /// them, the positions that those messages have not shown are lost.
     pub fn import(&mut self, exported: Option<ExportedPositions>) {
-        match exported {
-            Some(all) => self.sources.extend(all.into_iter().map(|(name, at)| (name.into(), at))),
-            None => self.forget(|position| position.sequence == 0),
+        let Some(all) = exported else { return self.forget(|position| position.sequence == 0) };
+        for (name, position) in all {
+            if !FormerSources::is_key(name.as_bytes()) {
+                self.sources.insert(name.into_bytes(), position);
+            } else if let Some(position) = position {
+                self.former.insert(name.as_bytes(), position);
+            }
         }
     }
 
@@ -190,6 +221,7 @@ impl SourcePositions {
         for position in self.sources.values_mut() {
             position.take_if(|position| is_lost(position));
         }
+        self.former.forget(is_lost);
     }
 
     /// The positions that are not lost.
@@ -204,22 +236,23 @@ impl SourcePositions {
 
     /// The content of `sources.db`; `None` when nothing is known.
     pub fn encode(&self, stamp: u64) -> Option<Vec<u8>> {
-        let count = self.recorded().count();
+        let saved = || self.recorded().chain(self.former.entries());
+        let count = saved().count();
         if count == 0 {
             return None;
         }
         let mut file = Vec::new();
         put_header(&mut file, count, stamp);
-        for (name, position) in self.recorded() {
+        for (name, position) in saved() {
             put_entry(&mut file, name, position);
         }
-        if self.recorded().any(|(_, position)| !position.stored.is_zero()) {
-            file.extend(self.recorded().flat_map(|(_, it)| it.stored.nanos().to_le_bytes()));
+        if saved().any(|(_, position)| !position.stored.is_zero()) {
+            file.extend(saved().flat_map(|(_, it)| it.stored.nanos().to_le_bytes()));
         }
         Some(file)
     }
 
-    /// Takes over what `sources.db` knows of the configured sources; returns the stamp.
+    /// Takes over what `sources.db` knows of configured and former sources; returns the stamp.
     ///
     /// # Errors
     /// What is wrong with the file, as the log tells it. Nothing is taken over then.
@@ -241,6 +274,8 @@ impl SourcePositions {
             }
             if let Some(known) = self.sources.get_mut(name) {
                 *known = Some(position);
+            } else if FormerSources::is_key(name) {
+                self.former.insert(name, position);
             }
         }
         Ok(stamp)

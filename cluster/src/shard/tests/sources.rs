@@ -170,6 +170,22 @@ fn a_source_misses_nothing_while_its_consumer_is_renamed() {
 }
 
 #[test]
+fn the_next_leader_of_a_work_queue_knows_what_a_removed_source_has_copied() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..2);
+    let sources = json!([{ "name": "S" }]);
+    cluster.add_stream(json!({ "name": "T", "retention": "workqueue", "sources": sources }));
+    cluster.seconds(3);
+    cluster.call_ok("STREAM.PURGE.T", Value::Null);
+    cluster.edit("T", json!({ "sources": null }));
+    cluster.step_down("T");
+    cluster.fill(2..3);
+    cluster.edit("T", json!({ "sources": sources }));
+    cluster.seconds(5);
+    assert_eq!(cluster.content("T"), numbers(2..3));
+}
+
+#[test]
 fn a_wider_filter_repeats_nothing_that_another_consumer_holds() {
     for retention in ["interest", "workqueue"] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));

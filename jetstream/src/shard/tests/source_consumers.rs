@@ -285,3 +285,57 @@ fn a_source_asks_again_if_its_origin_cannot_search_for_its_start() {
     server.seconds(30);
     assert_eq!((server.messages("T"), server.messages("O")), (3, 0));
 }
+
+/// The work queue `T`, which has had the jobs on `o.a` and `o.b`, but not the older one on `o.c`.
+/// Returns its source too.
+fn with_finished_jobs() -> (TestServer, Value) {
+    let mut server = with_origin("limits");
+    for subject in ["o.c", "o.a", "o.b"] {
+        server.publish(subject, "");
+    }
+    let source = json!({"name": "O", "subject_transforms": [{"src": "o.a"}, {"src": "o.b"}]});
+    server.stream(json!({"name": "T", "retention": "workqueue", "sources": [source]}));
+    server.seconds(3);
+    assert_eq!(server.purge("T", ""), 2);
+    (server, source)
+}
+
+/// Its position went with its filters, so it started over.
+#[test]
+fn an_edited_source_repeats_no_finished_job() {
+    let renaming = json!([{"src": "o.a", "dest": "z"}]);
+    for (edited, expected) in [
+        (None, 1),
+        (Some(json!({"name": "O", "filter_subject": "o.a"})), 1),
+        (Some(json!({"name": "O", "subject_transforms": renaming})), 1),
+        (Some(json!({"name": "O"})), 2),
+        (Some(json!({"name": "O", "opt_start_seq": 1})), 4),
+    ] {
+        for (pauses, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+            let (mut server, same) = with_finished_jobs();
+            let pause = pauses.then_some(Value::Null);
+            for sources in pause.into_iter().chain([json!([edited.clone().unwrap_or(same)])]) {
+                server.change("T", &json!({"sources": sources}));
+                if restarts {
+                    server.seed += 1;
+                    server.restart();
+                }
+            }
+            server.publish("o.a", "");
+            server.seconds(5);
+            assert_eq!(server.messages("T"), expected, "{edited:?} {pauses} {restarts}");
+        }
+    }
+}
+
+#[test]
+fn a_source_that_returns_takes_all_of_a_recreated_origin() {
+    let (mut server, source) = with_finished_jobs();
+    server.change("T", &json!({"sources": null}));
+    server.api("STREAM.DELETE.O", "");
+    server.stream(json!({"name": "O", "subjects": ["o.*"]}));
+    server.publish_many("o.a", 4);
+    server.change("T", &json!({"sources": [source]}));
+    server.seconds(5);
+    assert_eq!(server.messages("T"), 4);
+}

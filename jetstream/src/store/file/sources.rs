@@ -14,7 +14,7 @@ use super::block::Loaded;
 use super::purge::each_record;
 use super::record::RecordKind;
 use super::{FileStore, disk_error};
-use crate::config::StreamSource;
+use crate::config::{RetentionPolicy, StreamSource};
 use crate::disk::{DiskJob, Durability, is_full, remove_file_if_exists};
 use crate::store::error::StoreResult;
 use crate::util::time::Timestamp;
@@ -65,9 +65,7 @@ impl FileStore {
     pub(super) fn recover_sources(&mut self) -> StoreResult<()> {
         let path = self.paths.sources_db();
         if self.sources.is_empty() {
-            // Left over from sources that were removed.
-            let _ = remove_file_if_exists(self.disk.as_ref(), &path);
-            return Ok(());
+            return self.recover_former_sources();
         }
 
         let last = self.totals.last.seq;
@@ -103,6 +101,24 @@ impl FileStore {
                 "Sourcing state is outdated; attempting to recover using linear scan (seq {stamp} to {last})"
             ));
             self.rescan_sources(stamp)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the file of a stream without sources, and removes it unless it names former ones.
+    fn recover_former_sources(&mut self) -> StoreResult<()> {
+        let path = self.paths.sources_db();
+        let next = self.totals.last.seq.saturating_add(1);
+        if self.config.retention != RetentionPolicy::Limits
+            && next > 1
+            && let Some(file) = self.read_file(&path)?
+            && self.sources.decode(&file).is_ok_and(|stamp| stamp > next)
+        {
+            // The stream lost its tail, including messages that the file covers.
+            self.sources.forget(|_| true);
+        }
+        if !self.sources.has_former() {
+            let _ = remove_file_if_exists(self.disk.as_ref(), &path);
         }
         Ok(())
     }

@@ -371,7 +371,7 @@ impl Store for FileStore {
             self.config = old;
             return Err(error);
         }
-        self.sources.follow(&self.config.sources);
+        self.sources.update(&old, &self.config);
         self.sources_unsaved |= old.sources != self.config.sources;
 
         self.adopt_timers(now)?;
@@ -400,7 +400,7 @@ impl Store for FileStore {
 
     fn import_source_positions(&mut self, positions: Option<ExportedPositions>) {
         self.sources.import(positions);
-        self.sources_unsaved = !self.sources.is_empty();
+        self.sources_unsaved = !self.sources.is_empty() || self.sources.has_former();
     }
 
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition) {

@@ -721,9 +721,9 @@ impl Store for MemoryStore {
         if config.max_age != self.config.max_age {
             self.age.forget();
         }
+        self.sources.update(&self.config, &config);
         self.config = config;
         self.config.max_msgs_per_subject = self.config.max_msgs_per_subject.max(-1);
-        self.sources.follow(&self.config.sources);
         self.update_tracking(now);
 
         self.enforce_stream_limits();

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// How far a source's clock may be behind its origin's, beyond the skew that its cluster knows of.
-const CLOCK_MARGIN: Duration = Duration::from_secs(2);
+pub(super) const CLOCK_MARGIN: Duration = Duration::from_secs(2);
 
 /// Where and when an origin's messages begin.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -4,10 +4,12 @@
 //! receives. Whatever goes wrong leads back to waiting for the next attempt.
 
 use super::delivery::Delivery;
+use super::history::CLOCK_MARGIN;
 use super::names::index_name;
 use super::request::Kind;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{ConsumerConfig, StreamSource};
+use crate::store::former_sources::Predecessor;
 use crate::store::source_positions::SourcePosition;
 use crate::stream::message::SubscriptionId;
 use crate::types::StreamSequence;
@@ -122,6 +124,8 @@ pub(super) struct Link {
     pub(super) identity: String,
     /// The position in the former origin, from when it was recreated until it gives a consumer.
     pub(super) former: Option<SourcePosition>,
+    /// The removed sources that may have stored messages of this one.
+    pub(super) predecessors: Vec<Predecessor>,
     /// When the origin stored the message of `taken`, if this link has received it.
     pub(super) taken_time: Option<Timestamp>,
     /// When this stream stored the message after which the link has resumed, at the earliest;
@@ -194,6 +198,7 @@ impl Link {
             next_sequence: 1,
             identity: String::new(),
             former: None,
+            predecessors: Vec::new(),
             taken_time: None,
             resumed_time: Timestamp::ZERO,
             resumed_by: Timestamp::ZERO,
@@ -299,6 +304,19 @@ impl Link {
                 && self.taken_time.is_some_and(|time| time < delivery.timestamp)
         };
         delivery.stream_sequence <= self.origin_sequence && !may_be_other()
+    }
+
+    /// Whether a removed source has stored this message. A durable has its own record of that, and
+    /// its origin would remove a message that is passed over by mistake.
+    pub(super) fn was_copied_before(&self, delivery: &Delivery<'_>, subject: &[u8]) -> bool {
+        let has_copied = |former: &Predecessor| {
+            let SourcePosition { identity, stored, .. } = &former.position;
+            // A restored or emptied origin gives the same sequences to later messages.
+            former.covers(delivery.stream_sequence, subject)
+                && *identity == self.identity
+                && delivery.timestamp <= stored.saturating_add(CLOCK_MARGIN)
+        };
+        self.predecessors.iter().any(has_copied) && !self.is_durable()
     }
 
     /// Waits for the next attempt; `jitter` is shorter than [`JITTER`].

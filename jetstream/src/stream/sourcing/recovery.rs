@@ -130,6 +130,7 @@ impl Stream {
             let Some(link) = self.sourcing.link_mut(*number) else { return false };
             link.resumed_by = last_time;
             link.is_position_unread = false;
+            link.predecessors = known.predecessors(&link.source);
             link.is_position_lost = known.is_lost(&link.index_name);
             let Some(position) = known.get(&link.index_name) else { return true };
             link.resume_after(position.clone());

@@ -49,6 +49,9 @@ impl Stream {
         link.taken = delivery.stream_sequence;
         link.taken_time = Some(delivery.timestamp);
         link.set_pending(delivery.pending);
+        if link.was_copied_before(&delivery, &message.subject) {
+            return;
+        }
 
         let mut header = headers::without_conditions(&message.header).to_vec();
         headers::remove(&mut header, headers::STREAM_SOURCE);
