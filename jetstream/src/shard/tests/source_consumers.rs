@@ -148,6 +148,28 @@ fn a_change_to_interest_keeps_what_a_full_copy_has_refused() {
     assert_eq!((server.messages("T"), server.messages("O")), (4, 0));
 }
 
+/// The copy asked again before flow control came, so it acknowledged only every 1,000 messages.
+#[test]
+fn an_origin_releases_what_a_full_copy_has_stored() {
+    for (retention, pending) in [("interest", -1), ("workqueue", -1), ("workqueue", 5)] {
+        for mut copy in copies() {
+            let mut server = with_origin(retention);
+            server.change("O", &json!({"consumer_limits": {"max_ack_pending": pending}}));
+            copy["max_msgs"] = 1.into();
+            copy["discard"] = "new".into();
+            server.stream(copy.clone());
+            server.seconds(3);
+            server.publish_many("o.a", 9);
+            for room in [2_u64, 5, 9] {
+                server.change("T", &json!({"max_msgs": room}));
+                server.seconds(6);
+                let held = (server.messages("T"), server.messages("O"));
+                assert_eq!(held, (room, 9 - room), "{retention} {pending} {copy}");
+            }
+        }
+    }
+}
+
 #[test]
 fn a_change_to_interest_waits_five_minutes_for_a_source_that_has_just_left() {
     for restarts in [false, true] {
@@ -280,4 +302,58 @@ fn a_source_asks_again_if_its_origin_cannot_search_for_its_start() {
     server.disk().end_outage();
     server.seconds(30);
     assert_eq!((server.messages("T"), server.messages("O")), (3, 0));
+}
+
+/// The work queue `T`, which has had the jobs on `o.a` and `o.b`, but not the older one on `o.c`.
+/// Returns its source too.
+fn with_finished_jobs() -> (TestServer, Value) {
+    let mut server = with_origin("limits");
+    for subject in ["o.c", "o.a", "o.b"] {
+        server.publish(subject, "");
+    }
+    let source = json!({"name": "O", "subject_transforms": [{"src": "o.a"}, {"src": "o.b"}]});
+    server.stream(json!({"name": "T", "retention": "workqueue", "sources": [source]}));
+    server.seconds(3);
+    assert_eq!(server.purge("T", ""), 2);
+    (server, source)
+}
+
+/// Its position went with its filters, so it started over.
+#[test]
+fn an_edited_source_repeats_no_finished_job() {
+    let renaming = json!([{"src": "o.a", "dest": "z"}]);
+    for (edited, expected) in [
+        (None, 1),
+        (Some(json!({"name": "O", "filter_subject": "o.a"})), 1),
+        (Some(json!({"name": "O", "subject_transforms": renaming})), 1),
+        (Some(json!({"name": "O"})), 2),
+        (Some(json!({"name": "O", "opt_start_seq": 1})), 4),
+    ] {
+        for (pauses, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+            let (mut server, same) = with_finished_jobs();
+            let pause = pauses.then_some(Value::Null);
+            for sources in pause.into_iter().chain([json!([edited.clone().unwrap_or(same)])]) {
+                server.change("T", &json!({"sources": sources}));
+                if restarts {
+                    server.seed += 1;
+                    server.restart();
+                }
+            }
+            server.publish("o.a", "");
+            server.seconds(5);
+            assert_eq!(server.messages("T"), expected, "{edited:?} {pauses} {restarts}");
+        }
+    }
+}
+
+#[test]
+fn a_source_that_returns_takes_all_of_a_recreated_origin() {
+    let (mut server, source) = with_finished_jobs();
+    server.change("T", &json!({"sources": null}));
+    server.api("STREAM.DELETE.O", "");
+    server.stream(json!({"name": "O", "subjects": ["o.*"]}));
+    server.publish_many("o.a", 4);
+    server.change("T", &json!({"sources": [source]}));
+    server.seconds(5);
+    assert_eq!(server.messages("T"), 4);
 }

@@ -4,10 +4,12 @@
 //! receives. Whatever goes wrong leads back to waiting for the next attempt.
 
 use super::delivery::Delivery;
+use super::history::CLOCK_MARGIN;
 use super::names::index_name;
 use super::request::{Kind, MAX_TEXT_BYTES};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{ConsumerConfig, StreamSource};
+use crate::store::former_sources::Predecessor;
 use crate::store::source_positions::SourcePosition;
 use crate::stream::message::SubscriptionId;
 use crate::types::StreamSequence;
@@ -74,6 +76,9 @@ pub(super) enum Phase {
         deliveries: SubscriptionId,
         /// A new request would reset this consumer, instead of creating a second one.
         is_durable: bool,
+        /// The stream has refused a delivery. Until this time the link only waits for flow control,
+        /// to acknowledge the earlier ones.
+        drains_until: Option<Timestamp>,
     },
 }
 
@@ -120,6 +125,8 @@ pub(super) struct Link {
     pub(super) identity: String,
     /// The position in the former origin, from when it was recreated until it gives a consumer.
     pub(super) former: Option<SourcePosition>,
+    /// The removed sources that may have stored messages of this one.
+    pub(super) predecessors: Vec<Predecessor>,
     /// When the origin stored the message of `taken`, if this link has received it.
     pub(super) taken_time: Option<Timestamp>,
     /// When this stream stored the message after which the link has resumed, at the earliest;
@@ -192,6 +199,7 @@ impl Link {
             next_sequence: 1,
             identity: String::new(),
             former: None,
+            predecessors: Vec::new(),
             taken_time: None,
             resumed_time: Timestamp::ZERO,
             resumed_by: Timestamp::ZERO,
@@ -264,6 +272,22 @@ impl Link {
         matches!(self.phase, Phase::Receiving { is_durable: true, .. })
     }
 
+    /// After a refusal, spends the time until the next request may be made on waiting for flow
+    /// control. A request resets a durable to its ack floor, so a stream that is always nearly full
+    /// would otherwise release nothing at its origin.
+    pub(super) fn start_draining(&mut self, now: Timestamp) {
+        let owes_ack = self.delivered > 0 && self.ack_floor != Some(self.origin_sequence);
+        let next_request = self.last_request.map(|last| last.saturating_add(MIN_INTERVAL));
+        if let Phase::Receiving { is_durable: true, drains_until, .. } = &mut self.phase {
+            *drains_until = next_request.filter(|next| owes_ack && now < *next);
+        }
+    }
+
+    /// Whether the link drops deliveries; see [`Link::start_draining`].
+    pub(super) fn is_draining(&self) -> bool {
+        matches!(self.phase, Phase::Receiving { drains_until: Some(_), .. })
+    }
+
     /// Whether a first delivery shows that the durable consumer has started again. It may then be
     /// that of another stream, under the same name and subject, and only a request can tell.
     pub(super) fn counts_anew(&self, delivery: &Delivery<'_>) -> bool {
@@ -281,6 +305,19 @@ impl Link {
                 && self.taken_time.is_some_and(|time| time < delivery.timestamp)
         };
         delivery.stream_sequence <= self.origin_sequence && !may_be_other()
+    }
+
+    /// Whether a removed source has stored this message. A durable has its own record of that, and
+    /// its origin would remove a message that is passed over by mistake.
+    pub(super) fn was_copied_before(&self, delivery: &Delivery<'_>, subject: &[u8]) -> bool {
+        let has_copied = |former: &Predecessor| {
+            let SourcePosition { identity, stored, .. } = &former.position;
+            // A restored or emptied origin gives the same sequences to later messages.
+            former.covers(delivery.stream_sequence, subject)
+                && *identity == self.identity
+                && delivery.timestamp <= stored.saturating_add(CLOCK_MARGIN)
+        };
+        self.predecessors.iter().any(has_copied) && !self.is_durable()
     }
 
     /// Waits for the next attempt; `jitter` is shorter than [`JITTER`].
@@ -328,7 +365,7 @@ impl Link {
         self.stall = Some((origin_sequence, silence));
         self.next_sequence = origin_sequence.saturating_add(1);
 
-        if let Phase::Receiving { deliveries, is_durable: false } = self.phase {
+        if let Phase::Receiving { deliveries, is_durable: false, .. } = self.phase {
             let name = self.consumer.clone();
             self.silent = Some(SilentConsumer { deliveries, name, origin_sequence });
             self.phase = Phase::Idle;
@@ -340,7 +377,7 @@ impl Link {
         let Some(SilentConsumer { deliveries, name, origin_sequence }) = self.silent.take() else {
             return;
         };
-        self.phase = Phase::Receiving { deliveries, is_durable: false };
+        self.phase = Phase::Receiving { deliveries, is_durable: false, drains_until: None };
         self.consumer = name;
         self.origin_sequence = origin_sequence;
         self.last_seen = Some(now);
@@ -417,7 +454,7 @@ impl Link {
         now: Timestamp,
     ) {
         let is_durable = is_durable || self.source.consumer.is_some();
-        self.phase = Phase::Receiving { deliveries, is_durable };
+        self.phase = Phase::Receiving { deliveries, is_durable, drains_until: None };
         self.unanswered = None;
         self.consumer = Bytes::copy_from_slice(name.as_bytes());
         self.delivered = 0;
@@ -431,7 +468,9 @@ impl Link {
         step.shift(self.last_seen.iter_mut().chain(&mut self.last_request));
         step.shift(self.unanswered.iter_mut().map(|(_, since)| since));
         match &mut self.phase {
-            Phase::Waiting { until, .. } | Phase::Asking { until, .. } => step.shift([until]),
+            Phase::Waiting { until, .. }
+            | Phase::Asking { until, .. }
+            | Phase::Receiving { drains_until: Some(until), .. } => step.shift([until]),
             Phase::Idle | Phase::Receiving { .. } => {}
         }
     }
@@ -443,7 +482,9 @@ impl Link {
             Phase::Asking { until, interval, requested: Some(_), .. } => {
                 self.last_request.map(|sent| sent.saturating_add(*interval).min(*until))
             }
-            Phase::Waiting { until, .. } | Phase::Asking { until, .. } => Some(*until),
+            Phase::Waiting { until, .. }
+            | Phase::Asking { until, .. }
+            | Phase::Receiving { drains_until: Some(until), .. } => Some(*until),
             Phase::Receiving { .. } => {
                 let silence = self.stall.map_or(STALLED_AFTER, |(_, silence)| silence);
                 self.last_seen.map(|last_seen| last_seen.saturating_add(silence))

@@ -1,6 +1,7 @@
 //! Deliveries of a mirror's origin.
 
 use super::delivery::Delivery;
+use super::origin_gets::is_backfilling;
 use crate::headers;
 use crate::store::error::StoreResult;
 use crate::stream::Stream;
@@ -13,18 +14,6 @@ use bytes::Bytes;
 /// A mirror this many messages behind may answer for its origin.
 const CAUGHT_UP: u64 = 10;
 
-/// Removes the `Nats-Expected-` and `Nats-Batch-` headers, which applied only to the origin.
-pub(super) fn stripped(header: &Bytes) -> Bytes {
-    let has = |prefix: &str| memchr::memmem::find(header, prefix.as_bytes()).is_some();
-    if !has("Nats-Expected-") && !has("Nats-Batch-") {
-        return header.clone();
-    }
-    let mut rest = header.to_vec();
-    headers::remove_with_prefix(&mut rest, "Nats-Expected-");
-    headers::remove_with_prefix(&mut rest, "Nats-Batch-");
-    rest.into()
-}
-
 impl Stream {
     /// Takes in a message of the mirrored stream, which keeps its sequence and time.
     pub(super) fn mirror_delivered(&mut self, number: usize, message: Inbound, now: Timestamp) {
@@ -35,6 +24,9 @@ impl Stream {
         }
         if link.counts_anew(&delivery) {
             return self.retry(number, now);
+        }
+        if link.is_draining() {
+            return;
         }
 
         let lag = link.lag;
@@ -65,6 +57,8 @@ impl Stream {
         if self.config.mirror_direct && !link.has_caught_up && delivery.pending < CAUGHT_UP {
             link.has_caught_up = true;
             self.outbox.push(StreamEffect::OriginGetsChanged);
+        } else if self.config.mirror_direct && is_backfilling(link) {
+            self.review_withdrawal(now);
         }
 
         let Some(link) = self.sourcing.link(number) else { return };
@@ -72,7 +66,7 @@ impl Stream {
         let inbound = Inbound {
             subject: link.transformed(&message.subject, || random.bits()),
             reply: Bytes::new(),
-            header: stripped(&message.header),
+            header: headers::without_conditions(&message.header),
             payload: message.payload,
             from: Origin::Mirror,
         };
@@ -91,6 +85,7 @@ impl Stream {
                 if let Some(link) = self.sourcing.link_mut(number) {
                     link.delivered = delivered;
                     link.origin_sequence = origin_sequence;
+                    link.start_draining(now);
                 }
             }
             Published::OutOfSequence => {
