@@ -201,11 +201,27 @@ impl FileStore {
         let (mut messages, mut bytes) = (0u64, 0u64);
         let mut last_removed = 0u64;
         let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
-        while messages < wanted
+        let Totals { messages: mut held, first, .. } = self.totals;
+        // The matches that turn out to be damaged, each at the lowest sequence that it can have.
+        // They count towards `wanted`, or messages that are to be kept would go in their place.
+        let mut lost: Vec<u64> = Vec::new();
+        'blocks: while messages < wanted
             && let Some(block) = self.blocks.get(position).filter(|b| blocks.contains(&b.index))
             && (below == 0 || block.first.seq < below)
         {
             for seq in self.matches_in_block(position, &request.filter, below, wanted - messages)? {
+                if request.keep > 0 && self.totals.messages + messages != held {
+                    // A store that could not count its subjects anew has failed.
+                    self.removable()?;
+                    held = self.totals.messages + messages;
+                    let left = self.matches(&request.filter).total.unwrap_or(0);
+                    let count = total.unwrap_or(0).saturating_sub(messages + left) as usize;
+                    lost = self.lost.sequences.range(first.seq..).take(count).copied().collect();
+                }
+                if messages + lost.partition_point(|it| *it < seq) as u64 >= wanted {
+                    break 'blocks;
+                }
+
                 if let Some(removed) = self.take_out(seq, Removal::Request)? {
                     messages += 1;
                     bytes += removed.bytes;

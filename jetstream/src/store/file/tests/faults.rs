@@ -268,3 +268,27 @@ fn index_that_may_not_be_written_is_told_and_the_blocks_tell_as_much() {
     rig.open();
     assert_eq!(rig.shape(), (10, 1, 10));
 }
+
+/// A rollup counted its damaged predecessor, and removed itself in that one's place.
+#[test]
+fn a_purge_that_finds_damage_keeps_the_same_messages_as_without_it() {
+    for (subjects, keep) in [("foo", 1), ("foo", 2), ("*", 1), (">", 1), (">", 3)] {
+        for damaged in 1..=6_u64 {
+            let mut rig = Rig::new();
+            rig.put_many("foo", 3);
+            rig.roll();
+            rig.put_many("foo", 3);
+            rig.store().sync().unwrap();
+            rig.unload();
+            let name = if damaged <= 3 { "1.blk" } else { "2.blk" };
+            let record = rig.read_file(name).len() / 3;
+            assert!(rig.disk.flip_bit(&rig.file(name), (damaged as usize - 1) % 3 * record + 1, 0));
+
+            let request = PurgeRequest { filter: filter(subjects), below: seq(0), keep };
+            rig.store().purge_matching(&request).unwrap();
+            rig.store().scrub(seq(4)).unwrap();
+            let kept: Vec<u64> = (7 - keep..=6).filter(|it| *it != damaged).collect();
+            assert_eq!(rig.sequences(), kept, "{subjects}, keep {keep}, damage in {damaged}");
+        }
+    }
+}
