@@ -10,7 +10,7 @@ use super::compression::{self, CompressionError};
 use super::encryption::AssetKey;
 use super::record::{NamedHash, Record};
 use crate::disk::{
-    DirEntry, Disk, Durability, OpenMode, if_exists, is_exhausted, is_full, read_full_at,
+    DirEntry, Disk, DiskFile, Durability, OpenMode, if_exists, is_exhausted, is_full, read_full_at,
 };
 use crate::store::error::{StoreError, StoreResult};
 
@@ -146,14 +146,29 @@ pub(super) struct BlockContent {
     pub missing: u64,
 }
 
-/// Reads a block file.
+/// Opens a block file for reading. Only its directory can tell that a block is gone: without that,
+/// the volume may be away, and come back with all messages.
+fn open_block(disk: &dyn Disk, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+    match disk.open(path, OpenMode::Read) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            if !disk.try_exists(path.parent().unwrap_or(path))? {
+                return Err(io::Error::other("its directory is missing"));
+            }
+            // The directory may have come back just now.
+            disk.open(path, OpenMode::Read)
+        }
+        opened => opened,
+    }
+}
+
+/// Reads a block file. [`io::ErrorKind::NotFound`] means that it is gone for good.
 pub(super) fn read_block(
     disk: &dyn Disk,
     path: &Path,
     key: Option<&AssetKey>,
     hash: &NamedHash,
 ) -> io::Result<BlockContent> {
-    let file = disk.open(path, OpenMode::Read)?;
+    let file = open_block(disk, path)?;
     let len = file.len()?;
     if len > MAX_BLOCK_CONTENT {
         let text = StoreError::BlockSizeExceeded.to_string();

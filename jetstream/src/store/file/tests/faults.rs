@@ -292,3 +292,31 @@ fn a_purge_that_finds_damage_keeps_the_same_messages_as_without_it() {
         }
     }
 }
+
+/// While a volume was away, its blocks counted as empty, and their messages as lost.
+#[test]
+fn no_reader_takes_a_missing_directory_for_a_loss() {
+    type Reader = fn(&mut FileStore) -> bool;
+    let readers: [Reader; 6] = [
+        |store| store.load(seq(2)).is_ok(),
+        |store| store.load_next(&filter("foo"), seq(1)).is_ok(),
+        |store| store.load_last(&filter("foo")).is_ok(),
+        |store| store.scrub(seq(1)).is_ok(),
+        |store| store.remove(seq(1)).is_ok(),
+        |store| store.compact(seq(3)).is_ok(),
+    ];
+    for (number, reader) in readers.into_iter().enumerate() {
+        let mut rig = Rig::new();
+        rig.put_many("foo", 3);
+        rig.roll();
+        rig.put("bar", "payload");
+        rig.reopen();
+        rig.unload();
+
+        let away = PathBuf::from("/jetstream/away");
+        rig.disk.rename(&Rig::dir(), &away).unwrap();
+        assert!(!reader(rig.store()), "{number}");
+        rig.disk.rename(&away, &Rig::dir()).unwrap();
+        assert_eq!(rig.sequences(), [1, 2, 3, 4], "{number}");
+    }
+}
