@@ -121,6 +121,10 @@ pub enum StoreError {
     /// file.
     #[error("{0}")]
     Exhausted(String),
+    /// A block of a stream could not be read, for whatever reason; the text names file and cause.
+    /// Unlike a failed write, this leaves no doubt about what is stored.
+    #[error("{0}")]
+    ReadFailed(String),
     /// The operating system refuses access; the text names the file.
     #[error("{0}")]
     PermissionDenied(String),
@@ -144,15 +148,20 @@ impl StoreError {
     /// This error for a call that cannot be repeated, such as a sync that has found the disk full.
     pub(crate) fn into_lasting(self) -> StoreError {
         match self {
-            StoreError::NoSpace(text) | StoreError::Exhausted(text) => StoreError::Io(text),
+            StoreError::NoSpace(text)
+            | StoreError::Exhausted(text)
+            | StoreError::ReadFailed(text) => StoreError::Io(text),
             lasting => lasting,
         }
     }
 
     /// Whether the same call may succeed soon: only room on the disk, a descriptor or memory
-    /// lacked.
+    /// lacked, or a read has failed.
     pub fn is_passing(&self) -> bool {
-        matches!(self, StoreError::NoSpace(_) | StoreError::Exhausted(_))
+        matches!(
+            self,
+            StoreError::NoSpace(_) | StoreError::Exhausted(_) | StoreError::ReadFailed(_)
+        )
     }
 }
 

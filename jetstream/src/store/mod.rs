@@ -269,6 +269,9 @@ pub enum StoreEffect {
     },
     /// The disk has refused to read messages, which may be intact. The reader gets the error too.
     ReadFailed(StoreError),
+    /// A change has succeeded, but the messages that limits remove for it could not be read. The
+    /// store refuses messages and removals with this error until [`Store::try_again`] succeeds.
+    LimitsOverdue(StoreError),
     /// A warning for the log.
     Warn {
         /// The text, without a prefix.
@@ -372,7 +375,8 @@ pub trait Store: Send {
         now: Timestamp,
     ) -> StoreResult<()>;
 
-    /// Retries a write that failed with a transient error, usually a full disk.
+    /// Retries a write that failed with a transient error, usually a full disk, and the removals
+    /// of [`StoreEffect::LimitsOverdue`].
     ///
     /// # Errors
     /// Why nothing can be stored: there is still no room, or something else is wrong.

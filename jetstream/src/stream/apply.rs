@@ -365,11 +365,15 @@ impl Stream {
         size: u64,
         error: StoreError,
     ) -> Published {
+        self.record_refusal(error.clone(), size);
+        self.refuse(reply, ErrorKind::StreamStoreFailed.with(error))
+    }
+
+    fn record_refusal(&mut self, error: StoreError, size: u64) {
         if self.failure.refusal().is_none() {
             self.report_failure(&error);
         }
-        self.failure.refused(error.clone(), size);
-        self.refuse(reply, ErrorKind::StreamStoreFailed.with(error))
+        self.failure.refused(error, size);
     }
 
     /// Handles a store error: a limit refuses the message, a failure stops the stream.
@@ -422,6 +426,16 @@ impl Stream {
         Published::Failed(error)
     }
 
+    /// Like [`Stream::store_failed`], for a step of the start. No retry repeats that step, so a
+    /// failed read lasts too.
+    pub(crate) fn start_failed(&mut self, mut error: StoreError) {
+        if matches!(error, StoreError::ReadFailed(_)) {
+            self.failure = Default::default();
+            error = error.into_lasting();
+        }
+        self.store_failed(error);
+    }
+
     fn report_failure(&mut self, error: &StoreError) {
         self.warn(format!(
             "JetStream failed to store a msg on stream '{} > {}': {error}",
@@ -468,6 +482,12 @@ impl Stream {
                 self.record_unreadable(messages, first, last);
             }
             StoreEffect::ReadFailed(error) => self.incidents.read_failed(&error),
+            StoreEffect::LimitsOverdue(error) => {
+                // A refusal starts the retries, which must not end a lasting failure.
+                if self.write_error().is_none_or(StoreError::is_passing) {
+                    self.record_refusal(error, 0);
+                }
+            }
             StoreEffect::Warn { text } => {
                 let (account, name) = (&self.context.account, &self.config.name);
                 self.warn(format!("JetStream stream '{account} > {name}': {text}"));

@@ -1,4 +1,4 @@
-//! Recovery from transient store errors: a full disk or a lack of file descriptors.
+//! Recovery from transient store errors: a full disk, a lack of file descriptors, a failed read.
 //!
 //! A message that the store rejects is refused; others may still fit. Messages that the store
 //! accepted but could not write stay in memory and are written once the error clears, and the
@@ -84,6 +84,7 @@ impl Stream {
         if self.write_error().is_some() {
             self.failure.set_error(None);
             self.outbox.resume();
+            self.rollups.extend(std::mem::take(&mut self.failed_rollups));
             if let Err(error) = self.record_last_message().and_then(|()| self.resume_batch(now)) {
                 self.store_failed(error);
                 return;

@@ -135,6 +135,8 @@ pub struct Stream {
     sourcing: Sourcing,
     /// Deferred purges of a large stream, mostly rollups, for the driver to run.
     rollups: VecDeque<PurgeRequest>,
+    /// The deferred purges of an unreplicated stream that run again when it resumes.
+    failed_rollups: Vec<PurgeRequest>,
     /// Bytes of messages removed since the stream was opened.
     removed_bytes: u64,
     /// Messages that expired, which the store left for the stream to remove.
@@ -195,6 +197,7 @@ impl Stream {
             fast: FastBatches::default(),
             sourcing: Sourcing::default(),
             rollups: VecDeque::new(),
+            failed_rollups: Vec::new(),
             removed_bytes: 0,
             expired: VecDeque::new(),
             internal: VecDeque::new(),
@@ -215,7 +218,7 @@ impl Stream {
     pub fn start(&mut self, now: Timestamp) {
         self.start_id_recovery(now);
         if let Err(error) = self.end_fired_schedule() {
-            self.store_failed(error);
+            self.start_failed(error);
         }
         self.start_sourcing(now);
         self.settle(now);

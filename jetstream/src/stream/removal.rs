@@ -195,7 +195,11 @@ impl Stream {
         let waits = self.store.removal_waits()
             || (is_empty_after && self.config.storage == StorageType::File);
         if !waits && self.store.fast_state().messages < LARGE {
-            return self.purge_store(request).map(|_| ());
+            match self.purge_store(request.clone()) {
+                // A deferred purge is repeated until it succeeds.
+                Err(StoreError::ReadFailed(_)) => {}
+                purged => return purged.map(drop),
+            }
         }
 
         let mut is_only = false;
@@ -230,6 +234,9 @@ impl Stream {
             if self.replica.is_some() {
                 // If it were skipped, this replica would keep messages that the others have purged.
                 self.rollups.push_front(request);
+                self.failure.retry_later(now);
+            } else if error.is_passing() {
+                self.failed_rollups.push(request);
                 self.failure.retry_later(now);
             }
             self.store_failed(error);

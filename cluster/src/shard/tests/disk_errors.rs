@@ -1,7 +1,7 @@
 //! A server of a cluster that cannot read a file, or finds it damaged, deletes nothing and gives no
 //! wrong reply. A sample of its calls fails by default, and all with `OUTAGE_STRIDE=1`.
 
-use super::repair::{at_rest, damage};
+use super::repair::{BLOCK, at_rest, damage};
 use super::script::{error_code, numbers};
 use super::test_cluster::TestCluster;
 use jetstream::disk::SimDisk;
@@ -200,5 +200,34 @@ fn a_file_that_the_journal_cannot_restore_calls_for_a_restart() {
         server.disk(0).end_outage();
         assert_eq!(server.shards(0).iter().any(|shard| shard.needs_restart()), needs_restart);
         server.kill(0, false);
+    }
+}
+
+/// The replica stood still until a restart.
+#[test]
+fn a_replica_that_could_not_read_a_replaced_message_ends_like_the_others() {
+    for (mut config, header) in [
+        (json!({ "max_msgs_per_subject": 1 }), ""),
+        (json!({ "max_msgs": 2 }), ""),
+        (json!({ "allow_rollup_hdrs": true }), "Nats-Rollup: sub"),
+    ] {
+        // Each of the large messages gets a block.
+        config["max_bytes"] = json!(100_000);
+        let mut cluster = TestCluster::with_stream(config.clone());
+        cluster.leader_of("S");
+        cluster.send("s.a", "", &"x".repeat(30_000));
+        cluster.send("s.b", "", &"x".repeat(30_000));
+        cluster.seconds(130);
+
+        let follower = cluster.followers("S")[0];
+        cluster.synced_disk(follower).deny(BLOCK);
+        cluster.send("s.a", header, "a");
+        cluster.send("s.b", header, "b");
+        cluster.seconds(3);
+        assert!(is_live(&cluster, follower), "{config}");
+
+        cluster.disk(follower).end_outage();
+        cluster.converge();
+        assert_eq!(cluster.content("S"), ["a", "b"], "{config}");
     }
 }

@@ -56,7 +56,7 @@ impl FileStaging {
             out.log(Level::Warn, &format!("  Error recovering a batch of stream {label}: {error}"));
             if error.is_io() {
                 // Behind another message, the batch could never be completed.
-                stream.store_failed(error);
+                stream.start_failed(error);
             }
         } else {
             self.files.remove_dir(&self.dir, out);

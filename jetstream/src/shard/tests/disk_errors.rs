@@ -404,3 +404,50 @@ fn a_publish_fails_if_the_last_sequence_for_its_republish_cannot_be_read() {
     assert_eq!(server.publish("s.a", ""), 3);
     assert_eq!(server.next(inbox).field("Nats-Last-Sequence"), "1");
 }
+
+/// A server whose stream `S` has `s.a` in its first block, and `s.b` in its second.
+fn with_two_blocks(mut config: Value) -> TestServer {
+    config["name"] = json!("S");
+    config["subjects"] = json!(["s.*"]);
+    config["max_bytes"] = json!(100_000);
+    let mut server = TestServer::new();
+    server.stream(config);
+    let hour = 3_600_000_000_000_u64;
+    server.consumer("S", json!({"durable_name": "c", "ack_policy": "explicit", "ack_wait": hour}));
+    server.publish("s.a", &"x".repeat(30_000));
+    server.publish("s.b", &"x".repeat(30_000));
+    server.restart();
+    server
+}
+
+/// Lets the first block of `S` leave the cache, and makes it unreadable.
+fn deny_first_block(server: &mut TestServer) {
+    server.seconds(30);
+    server.disk().deny(format!("{STREAMS}/S/msgs/1.blk"));
+}
+
+/// One failed read stopped the stream until a restart, and a rollup left the old value for good.
+#[test]
+fn a_replaced_message_that_cannot_be_read_goes_later_and_the_stream_resumes() {
+    let rollup = [("Nats-Rollup", "sub")];
+    for (config, fields) in [
+        (json!({"max_msgs_per_subject": 1}), &rollup[..0]),
+        (json!({"max_msgs": 2}), &rollup[..0]),
+        (json!({"allow_rollup_hdrs": true}), &rollup[..]),
+        (json!({"allow_rollup_hdrs": true, "max_msgs_per_subject": 1}), &rollup[..]),
+    ] {
+        let mut server = with_two_blocks(config.clone());
+        deny_first_block(&mut server);
+        let ack = server.publish_with("s.a", fields, "new");
+        assert!(ack["seq"] == 3 || !fields.is_empty(), "{config}: {ack}");
+        server.seconds(3);
+        assert!(server.refusal("s.c", "").contains("1.blk"), "{config}");
+        assert!(!server.engine.needs_restart(), "{config}");
+
+        server.disk().end_outage();
+        server.seconds(3);
+        assert_eq!(server.state("S")["first_seq"], 2, "{config}");
+        assert_eq!(server.publish("s.c", ""), 4, "{config}");
+        assert_eq!(server.engine.check_health("", "", ""), Ok(()), "{config}");
+    }
+}

@@ -43,6 +43,7 @@ impl FileStore {
         check: DiscardNewCheck,
     ) -> StoreResult<Stored> {
         self.writable()?;
+        self.check_limits_enforced()?;
         let seq = self.next_sequence(sequence)?;
         let len = stored_len(message.subject.len(), message.header.len(), message.payload.len());
         let replaced = self.admit(&message, len, check)?;
@@ -84,12 +85,13 @@ impl FileStore {
         );
 
         // A subject's only message needs no search.
-        if replaced && held.messages > 1 {
-            self.remove_oldest_of(message.subject)?;
+        let enforced = if replaced && held.messages > 1 {
+            self.remove_oldest_of(message.subject).map(drop)
         } else {
-            self.enforce_per_subject_on(message.subject, held)?;
-        }
-        self.enforce_stream_limits()?;
+            self.enforce_per_subject_on(message.subject, held)
+        };
+        let enforced = enforced.and_then(|()| self.enforce_stream_limits());
+        self.defer_if_unreadable(enforced)?;
         if !self.maintenance.displaced.is_empty() && self.records_displacements() {
             // The message is stored regardless. A later call reports the write error.
             let _ = self.record_displacements();

@@ -62,7 +62,7 @@ impl FileStore {
         if self.failed.is_some() {
             return Err(error);
         }
-        if !error.is_passing() {
+        if !matches!(error, StoreError::NoSpace(_) | StoreError::Exhausted(_)) {
             self.warn(format!("Could not compact a message block: {error}"));
         }
         Ok(())

@@ -223,7 +223,9 @@ impl FileStore {
             let expired = self.expire(now);
             if let Err(error) = expired {
                 self.expiry.deadline = Some(now.nanos().saturating_add(PROPOSAL_INTERVAL));
-                if self.failed.is_some() || !matches!(error, StoreError::Io(_)) {
+                if self.failed.is_some()
+                    || !matches!(error, StoreError::Io(_) | StoreError::ReadFailed(_))
+                {
                     return Err(error);
                 }
                 // A failed read leaves the store as it was, and need not stop its writes.

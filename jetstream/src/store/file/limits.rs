@@ -3,13 +3,16 @@
 //! Removals by limits leave no tombstone: opening the store enforces the limits again. That gives
 //! the same messages only while nothing has made room since, so whatever does writes the
 //! tombstones.
+//!
+//! Invariant: no message and no requested removal overtakes the removals that a failed read has put
+//! off. They would then hit other messages than on a replica that could read.
 
 use super::FileStore;
 use super::append::HeldBefore;
 use super::record::DEPENDENT_TIME;
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
 use crate::config::DiscardPolicy;
-use crate::store::error::StoreResult;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::limits::{Admission, Held, Limits, limit};
 use crate::store::{DiscardNewCheck, NewMessage, StoreEffect};
@@ -67,6 +70,41 @@ impl FileStore {
         }
         self.syncs.record_displacement(self.totals.last.seq);
         self.append_tombstones_of_displaced(Some(DEPENDENT_TIME)).map(drop)
+    }
+
+    /// Takes the outcome of enforcing limits after a change. A failed read does not undo that
+    /// change, so it only makes the limits overdue.
+    #[inline]
+    pub(super) fn defer_if_unreadable(&mut self, enforced: StoreResult<()>) -> StoreResult<()> {
+        match enforced {
+            Err(error @ StoreError::ReadFailed(_)) => {
+                self.overdue_limits = Some(error.clone());
+                self.effects.push_back(StoreEffect::LimitsOverdue(error));
+                Ok(())
+            }
+            other => other,
+        }
+    }
+
+    /// Fails while limits are overdue.
+    #[inline]
+    pub(super) fn check_limits_enforced(&self) -> StoreResult<()> {
+        self.overdue_limits.as_ref().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    /// Makes the removals that a failed read has put off, in the same order as recovery would.
+    pub(super) fn enforce_overdue_limits(&mut self) -> StoreResult<()> {
+        if self.overdue_limits.take().is_none() {
+            return Ok(());
+        }
+        self.removable()?;
+        self.enforce_per_subject_everywhere()
+            .and_then(|()| self.enforce_stream_limits())
+            .inspect_err(|error| self.overdue_limits = Some(error.clone()))?;
+
+        self.tidy()?;
+        // The next message would write these tombstones before their cause is durable.
+        if self.records_displacements() { self.bury_displaced() } else { Ok(()) }
     }
 
     /// Enforces the per-subject limit after a message was stored on `subject`.
@@ -215,7 +253,7 @@ impl FileStore {
             }
 
             next = seq + 1;
-            self.load_outlines(position)?;
+            self.load_outlines(position).inspect_err(|_| self.report_many(messages, bytes))?;
             let Some(outline) = self.blocks[position].outline(seq) else { continue };
             if self.subjects.find(outline.subject).is_some_and(|info| info.total > max)
                 && let Some(removed) = self.take_out(seq, Removal::Limit)?

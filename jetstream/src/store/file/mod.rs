@@ -285,6 +285,8 @@ pub struct FileStore {
     sources_unsaved: bool,
 
     failed: failure::Failure,
+    /// The error of [`StoreEffect::LimitsOverdue`].
+    overdue_limits: Option<StoreError>,
     /// Sequences removed since the failure that are not yet erased in place.
     unmarked: BTreeSet<u64>,
     /// How many of `unmarked` the last attempt could not erase. The next one waits for another
@@ -318,7 +320,12 @@ impl fmt::Debug for FileStore {
 impl FileStore {
     /// Checks that messages can be removed. That is still possible after a transient write error.
     fn removable(&self) -> StoreResult<()> {
-        if self.failed.can_retry() { self.check_open() } else { self.writable() }
+        if self.failed.can_retry() {
+            self.check_open()?;
+        } else {
+            self.writable()?;
+        }
+        self.check_limits_enforced()
     }
 
     fn check_open(&self) -> StoreResult<()> {
@@ -467,6 +474,8 @@ impl FileStore {
 
     /// Tells the store's owner of a failed read, and returns its error.
     fn read_failed(&mut self, error: StoreError) -> StoreError {
+        // A RAFT log has its own rules for what it retries.
+        let error = if self.is_log { error } else { StoreError::ReadFailed(error.to_string()) };
         if !matches!(self.effects.back(), Some(StoreEffect::ReadFailed(_))) {
             self.effects.push_back(StoreEffect::ReadFailed(error.clone()));
         }

@@ -102,6 +102,7 @@ impl FileStore {
         self.index = Default::default();
         self.index.mark_stale();
         self.clear_failure();
+        self.overdue_limits = None;
         self.report_many(messages, bytes);
 
         if is_full {
@@ -209,7 +210,8 @@ impl FileStore {
             && let Some(block) = self.blocks.get(position).filter(|b| blocks.contains(&b.index))
             && (below == 0 || block.first.seq < below)
         {
-            for seq in self.matches_in_block(position, &request.filter, below, wanted - messages)? {
+            let found = self.matches_in_block(position, &request.filter, below, wanted - messages);
+            for seq in found.inspect_err(|_| self.report_many(messages, bytes))? {
                 if request.keep > 0 && self.totals.messages + messages != held {
                     // A store that could not count its subjects anew has failed.
                     self.removable()?;
@@ -351,7 +353,8 @@ impl FileStore {
             && block.last.seq < seq
         {
             if !block.is_empty() {
-                let (gone, size) = self.empty_block(position, Removal::Request)?;
+                let emptied = self.empty_block(position, Removal::Request);
+                let (gone, size) = emptied.inspect_err(|_| self.report_many(messages, bytes))?;
                 messages += gone;
                 bytes += size;
             }
@@ -362,7 +365,8 @@ impl FileStore {
             && block.first.seq < seq
             && !block.is_empty()
         {
-            let (gone, size) = self.remove_head(position, seq)?;
+            let removed = self.remove_head(position, seq);
+            let (gone, size) = removed.inspect_err(|_| self.report_many(messages, bytes))?;
             messages += gone;
             bytes += size;
         }
@@ -370,7 +374,8 @@ impl FileStore {
         self.select_first();
         if self.totals.messages > 0 {
             let position = self.position_of(self.totals.first.seq).unwrap_or_default();
-            self.refresh_first_time(position)?;
+            // A timestamp that cannot be read now is looked up on demand.
+            let _ = self.refresh_first_time(position);
             self.select_first();
         }
 
@@ -625,7 +630,8 @@ impl FileStore {
 
     /// Takes all records of sequences above `seq` out of a block.
     fn cut_block(&mut self, position: usize, seq: u64, timestamp: i64) -> StoreResult<()> {
-        self.load_block(position)?;
+        // The later blocks are gone already, so the truncation cannot be repeated.
+        self.load_block(position).map_err(|error| self.fail(error))?;
         let block = &mut self.blocks[position];
         let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
         // Tombstones of sequences that will be given out again must go too.
@@ -774,7 +780,8 @@ impl FileStore {
                 if messages == 0 {
                     self.bury_displaced()?;
                 }
-                let (gone, size) = self.empty_block(position, Removal::Request)?;
+                let emptied = self.empty_block(position, Removal::Request);
+                let (gone, size) = emptied.inspect_err(|_| self.report_many(messages, bytes))?;
                 messages += gone;
                 bytes += size;
             }

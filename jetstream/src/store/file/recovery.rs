@@ -144,6 +144,7 @@ impl FileStore {
             lost: Lost::default(),
             consumers: 0,
             failed: Default::default(),
+            overdue_limits: None,
             unmarked: BTreeSet::new(),
             unmarkable: 0,
             room: Default::default(),

@@ -191,10 +191,10 @@ impl FileStore {
         self.remember_lost();
 
         // Limits may have kept older messages in the place of the lost ones.
-        for restored in by_block.values().flat_map(BTreeMap::values) {
-            self.enforce_per_subject(restored.message.subject)?;
-        }
-        self.enforce_stream_limits()?;
+        let mut restored = by_block.values().flat_map(BTreeMap::values);
+        let enforced = restored.try_for_each(|it| self.enforce_per_subject(it.message.subject));
+        let enforced = enforced.and_then(|()| self.enforce_stream_limits());
+        self.defer_if_unreadable(enforced)?;
         self.effects.push_back(StoreEffect::RemovedMany { messages: 0, bytes: 0 });
         self.tidy()?;
         Ok(count)

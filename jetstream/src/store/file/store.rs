@@ -75,12 +75,17 @@ impl Store for FileStore {
     }
 
     fn try_again(&mut self) -> StoreResult<()> {
-        let written = self.write_again();
-        if self.failed.can_retry() { written } else { written.map_err(StoreError::into_lasting) }
+        // First, because overdue limits hold up the removals that make room on a full disk.
+        let enforced = self.enforce_overdue_limits();
+        match self.write_again() {
+            Ok(()) => enforced,
+            Err(error) if self.failed.can_retry() => Err(error),
+            Err(error) => Err(error.into_lasting()),
+        }
     }
 
     fn has_room(&mut self, bytes: u64) -> bool {
-        self.write_again().is_ok() && self.look_for_room(bytes).is_ok()
+        self.try_again().is_ok() && self.look_for_room(bytes).is_ok()
     }
 
     fn check_invariants(&self) {
@@ -362,6 +367,10 @@ impl Store for FileStore {
             let first = StreamConfig { max_msgs_per_subject: before, ..config.clone() };
             self.update_config(first, now)?;
         }
+        if self.lost.expects_repair && Limits::of(&config) != Limits::of(&self.config) {
+            // The other replicas have enforced the former limits.
+            self.check_limits_enforced()?;
+        }
 
         let Limits { messages, bytes, .. } = Limits::of(&self.config);
         if raises_any(&self.config, &config) || (lowers_per_subject && messages.max(bytes) > 0) {
@@ -379,10 +388,11 @@ impl Store for FileStore {
         self.sources_unsaved |= old.sources != self.config.sources;
 
         self.adopt_timers(now)?;
-        self.enforce_stream_limits()?;
-        if lowers_per_subject {
-            self.enforce_per_subject_everywhere()?;
+        let mut enforced = self.enforce_stream_limits();
+        if lowers_per_subject && enforced.is_ok() {
+            enforced = self.enforce_per_subject_everywhere();
         }
+        self.defer_if_unreadable(enforced)?;
         if self.records_displacements() && !self.lost.expects_repair {
             // The next message would write these tombstones before their cause is durable. Blocks
             // that go as a whole need none.

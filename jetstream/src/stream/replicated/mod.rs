@@ -342,6 +342,8 @@ impl Stream {
             |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();
         self.replica.as_deref().is_some_and(matches)
             && self.write_error().is_none()
+            // Its limits may be overdue.
+            && !matches!(self.trouble(), Some(StoreError::ReadFailed(_)))
             && !self.has_rollup()
             && self.lost().is_none()
     }

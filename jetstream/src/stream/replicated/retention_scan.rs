@@ -219,6 +219,8 @@ impl Stream {
                 }
                 if let Err(error) = self.store.remove(next) {
                     self.store_failed(error);
+                    goes_on = false;
+                    break;
                 }
             }
             next = next.next();

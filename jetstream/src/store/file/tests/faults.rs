@@ -112,7 +112,7 @@ fn read_errors_are_passed_on_and_not_remembered() {
     let moved = Rig::dir().join("away");
     rig.disk.rename(&rig.file("1.blk"), &moved).unwrap();
     rig.disk.create_dir_all(&rig.file("1.blk")).unwrap();
-    assert!(matches!(rig.store().load(seq(1)), Err(StoreError::Io(_))));
+    assert!(matches!(rig.store().load(seq(1)), Err(StoreError::ReadFailed(_))));
     rig.disk.remove_dir_all(&rig.file("1.blk")).unwrap();
     rig.disk.rename(&moved, &rig.file("1.blk")).unwrap();
     assert!(rig.store().load(seq(1)).expect("readable").is_some());
@@ -318,5 +318,30 @@ fn no_reader_takes_a_missing_directory_for_a_loss() {
         assert!(!reader(rig.store()), "{number}");
         rig.disk.rename(&away, &Rig::dir()).unwrap();
         assert_eq!(rig.sequences(), [1, 2, 3, 4], "{number}");
+    }
+}
+
+#[test]
+fn a_purge_that_a_failed_read_cuts_short_reports_what_it_has_removed() {
+    for subjects in [filter("foo"), SubjectFilter::All] {
+        let mut rig = Rig::new();
+        for _ in 0..3 {
+            rig.put_many("foo", 2);
+            rig.roll();
+        }
+        rig.store().sync().unwrap();
+        rig.unload();
+        rig.effects();
+
+        let request = PurgeRequest { filter: subjects, below: seq(6), keep: 0 };
+        rig.disk.deny(rig.file("2.blk"));
+        assert!(rig.store().purge_matching(&request).is_err());
+        let effects = rig.effects();
+        assert!(
+            effects.iter().any(|it| matches!(it, StoreEffect::RemovedMany { messages: 2, .. }))
+        );
+
+        rig.disk.end_outage();
+        assert_eq!(rig.store().purge_matching(&request), Ok(3));
     }
 }
