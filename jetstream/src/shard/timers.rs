@@ -14,6 +14,8 @@ pub(super) enum Asset {
     Stream(StreamId),
     /// The direct gets of a stream that wait for their receivers.
     HeldGets(StreamId),
+    /// The removals of acknowledged messages that a stream has to repeat.
+    FailedReleases(StreamId),
     Consumer(ConsumerId),
     Snapshot(SnapshotId),
     Restore(RestoreId),

@@ -4,6 +4,7 @@
 
 use super::backup::restore::Restoring;
 use super::backup::snapshot::Snapshot;
+use super::entry::retention::retry_failed;
 use super::scheduler::job::Outcome;
 use super::scheduler::run_queue::Runnable;
 use super::scheduler::store_queue::Input;
@@ -200,6 +201,7 @@ impl Shard {
                 _ if served > 0 && out.is_turn_over() => self.schedule.arm(asset, Some(deadline)),
                 Asset::Stream(id) => _ = self.with_stream(id, now, out, StreamEntry::tick_stream),
                 Asset::HeldGets(id) => _ = self.with_stream(id, now, out, StreamEntry::retry_gets),
+                Asset::FailedReleases(id) => _ = self.with_stream(id, now, out, retry_failed),
                 Asset::Snapshot(id) => self.context(now, out).with_snapshot(id, Snapshot::tick),
                 Asset::Restore(id) => _ = self.with_restore(id, now, out, Restoring::tick),
                 Asset::Consumer(id) => {

@@ -4,6 +4,7 @@
 //! changes no other.
 
 use super::effects::Listeners;
+use super::retention::retry_failed;
 use super::{kept, source_consumers};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
@@ -449,6 +450,7 @@ impl StreamEntry {
         self.consumers.record_interest(entry.consumer.config(), &mut self.stream);
         // The next consumer must not get the messages that this one has acknowledged.
         self.flush_deferred(cx);
+        retry_failed(self, cx);
         self.release(entry.responses, None, cx);
         true
     }

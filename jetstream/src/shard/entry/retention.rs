@@ -11,6 +11,7 @@ use crate::config::RetentionPolicy;
 use crate::consumer::Acknowledged;
 use crate::consumer::index::filters as filters_of;
 use crate::shard::scheduler::store_queue::StoreState;
+use crate::shard::timers::Asset;
 use crate::shard::{ConsumerSet, Level, ShardContext, StreamEntry};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -19,10 +20,16 @@ use crate::stream::{Demand, Stream};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
+use std::collections::VecDeque;
+use std::time::Duration;
 use sublist::gsl::SimpleSublist;
 
 /// The maximum number of messages that one turn checks for whether a consumer still needs them.
 const MAX_RELEASED_PER_TURN: usize = 250;
+/// The most [`FailedReleases`] of a stream. Further ones are left to its next start.
+const MAX_FAILED: usize = 65_536;
+/// Each retry adds a second to the time until the next, up to this: a bad disk is slow to fail.
+const MAX_RETRY_SECONDS: u64 = 20;
 
 /// Messages that are still to be checked.
 pub(crate) enum Release {
@@ -36,6 +43,8 @@ pub(crate) enum Release {
     Preparation(Preparation),
     /// No messages, but the job of [`kept::update`].
     KeptMessages,
+    /// The [`FailedReleases`], one after the other, until one fails again.
+    Retry,
 }
 
 impl Release {
@@ -48,6 +57,50 @@ impl Release {
     pub(super) fn consumed(first: StreamSequence, last: StreamSequence) -> Release {
         Release::Range(Range { first, last, only_consumed: true, prepared: None })
     }
+}
+
+/// The releases of an unreplicated stream that a transient error has stopped. A replica has its
+/// reviews instead.
+#[derive(Default)]
+pub(crate) struct FailedReleases {
+    waiting: VecDeque<Release>,
+    retries: u64,
+    /// No release has failed since the last retry began.
+    is_retrying: bool,
+}
+
+impl FailedReleases {
+    fn next_retry(&self, now: Timestamp) -> Timestamp {
+        now.saturating_add(Duration::from_secs(MAX_RETRY_SECONDS.min(self.retries + 1)))
+    }
+}
+
+/// Keeps a release for [`retry_failed`], if its error may pass.
+fn keep_failed(
+    entry: &mut StreamEntry,
+    release: Release,
+    error: &StoreError,
+    cx: &mut ShardContext<'_>,
+) {
+    if !error.is_passing() || entry.stream.is_replicated() {
+        return;
+    }
+    let failed = entry.queue.failed_releases.get_or_insert_default();
+    failed.is_retrying = false;
+    if failed.waiting.len() < MAX_FAILED {
+        failed.waiting.push_back(release);
+    }
+    cx.schedule.arm(Asset::FailedReleases(entry.id), Some(failed.next_retry(cx.now)));
+}
+
+/// Repeats a stream's failed releases, before its next input.
+pub(crate) fn retry_failed(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
+    entry.queue.failed_releases.take_if(|failed| failed.waiting.is_empty());
+    let Some(failed) = &mut entry.queue.failed_releases else { return };
+    failed.retries += 1;
+    failed.is_retrying = true;
+    cx.schedule.arm(Asset::FailedReleases(entry.id), Some(failed.next_retry(cx.now)));
+    entry.queue.push_release(Release::Retry, cx.backlog, cx.ready);
 }
 
 /// What a job does before a range goes on.
@@ -241,6 +294,13 @@ impl StreamEntry {
                 store.spawn(Cost::Waits, load, cx, |_, (), _| {});
             }
             Release::KeptMessages => kept::update(store, cx),
+            Release::Retry => {
+                let failed = self.queue.failed_releases.as_mut().filter(|it| it.is_retrying);
+                if let Some(next) = failed.and_then(|it| it.waiting.pop_front()) {
+                    self.queue.push_release(next, cx.backlog, cx.ready);
+                    self.queue.push_release(Release::Retry, cx.backlog, cx.ready);
+                }
+            }
             Release::Unwanted => {
                 let configs = store.entry().consumers.configs().map(|(_, config)| config);
                 let filters: Vec<String> =
@@ -254,6 +314,7 @@ impl StreamEntry {
                         let label = entry.label();
                         let text = format!("Could not remove messages of stream {label}: {error}");
                         cx.out.log(Level::Warn, &text);
+                        keep_failed(entry, Release::Unwanted, &error, cx);
                     }
                 });
             }
@@ -273,6 +334,8 @@ impl StreamEntry {
                 let text =
                     format!("Could not remove message {sequence} of stream {label}: {error}");
                 cx.out.log(Level::Warn, &text);
+                let rest = Range { first: sequence, prepared: None, ..range };
+                keep_failed(entry, Release::Range(rest), &error, cx);
                 None
             });
 

@@ -3,7 +3,7 @@
 
 use super::job::Continuation;
 use super::run_queue::{RunQueue, Runnable};
-use crate::shard::entry::retention::Release;
+use crate::shard::entry::retention::{FailedReleases, Release};
 use crate::shard::exchange::stream_of_request;
 use crate::shard::{AssetId, ConsumerId, Incoming, StreamId, StreamKey, Target, Trace};
 use crate::util::meter::{Charge, Meter};
@@ -168,6 +168,8 @@ pub(crate) struct StoreQueue {
     /// Consumers and other work that wait: the next message is not durable yet, or a job has the
     /// store.
     parked: Vec<Runnable>,
+    /// No input waits for these, so they do not keep the queue open.
+    pub(crate) failed_releases: Option<Box<FailedReleases>>,
 }
 
 struct Open {
@@ -195,7 +197,7 @@ impl Open {
 
 impl StoreQueue {
     pub(crate) fn new(stream: StreamId) -> StoreQueue {
-        StoreQueue { stream, open: None, parked: Vec::new() }
+        StoreQueue { stream, open: None, parked: Vec::new(), failed_releases: None }
     }
 
     fn open(&mut self, backlog: &Backlog) -> &mut Open {

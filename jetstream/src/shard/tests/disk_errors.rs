@@ -451,3 +451,26 @@ fn a_replaced_message_that_cannot_be_read_goes_later_and_the_stream_resumes() {
         assert_eq!(server.engine.check_health("", "", ""), Ok(()), "{config}");
     }
 }
+
+/// The message stayed, and the next consumer got it again.
+#[test]
+fn an_acknowledged_message_that_cannot_be_read_goes_later() {
+    for (retention, is_replaced) in [("interest", false), ("workqueue", false), ("workqueue", true)]
+    {
+        let mut server = with_two_blocks(json!({"retention": retention}));
+        let message = server.pull_one("S", "c");
+        deny_first_block(&mut server);
+        server.request(&message.reply, "+ACK");
+        server.seconds(5);
+        assert_eq!(server.messages("S"), 2, "{retention}");
+
+        server.disk().end_outage();
+        if is_replaced {
+            server.delete_consumer("S", "c");
+            server.consumer("S", durable("next", ""));
+        } else {
+            server.seconds(5);
+        }
+        assert_eq!(server.state("S")["first_seq"], 2, "{retention}, replaced: {is_replaced}");
+    }
+}
