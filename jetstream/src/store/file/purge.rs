@@ -48,6 +48,13 @@ impl FileStore {
         self.check_open()?;
         // A failure shows in `writable` below.
         let _ = self.settle_purge();
+        if self.failed.can_retry()
+            && matches!(self.failed.error(), Some(StoreError::Exhausted(_)))
+            && let Err(error @ StoreError::Exhausted(_)) = self.write_again()
+        {
+            // A purge makes room, but frees no descriptor.
+            return Err(error);
+        }
         let mut is_full = match self.writable() {
             Ok(()) => false,
             Err(error) if error.is_passing() => true,
@@ -71,6 +78,13 @@ impl FileStore {
         }
 
         let mut swapped = self.swap_directory(index, last);
+        if !is_full
+            && let Err(error @ StoreError::Exhausted(_)) = &swapped
+            && self.discard_staged(index)
+        {
+            self.totals.last = before;
+            return Err(error.clone());
+        }
         if swapped.as_ref().is_err_and(StoreError::is_passing) {
             is_full = true;
             let _ = self.settle_sync();
@@ -112,6 +126,16 @@ impl FileStore {
             self.change_meta()?;
         }
         Ok(held)
+    }
+
+    /// Cleans up after a purge that could not stage its block. Returns whether the store can go on:
+    /// for a staged key, recovery would remove the block that later gets this `index`.
+    fn discard_staged(&self, index: u32) -> bool {
+        let staging = self.paths.new_msgs();
+        let has_key = self.has_file(&staging.join(format!("{index}.key")));
+        // Recovery or the next purge removes what stays.
+        let _ = remove_dir_if_exists(self.disk.as_ref(), &staging);
+        has_key == Ok(false)
     }
 
     fn swap_directory(&mut self, index: u32, last: Mark) -> StoreResult<Block> {

@@ -345,3 +345,25 @@ fn a_purge_that_a_failed_read_cuts_short_reports_what_it_has_removed() {
         assert_eq!(rig.store().purge_matching(&request), Ok(3));
     }
 }
+
+/// The purge took the error for a full disk, and failed the store until a restart.
+#[test]
+fn a_purge_without_descriptors_changes_nothing_and_can_be_repeated() {
+    for has_failed_write in [false, true] {
+        let mut rig = Rig::new();
+        rig.put_many("foo", 3);
+        rig.store().sync().unwrap();
+        rig.store().blocks.iter_mut().for_each(|block| block.file = None);
+        rig.put("foo", "buffered");
+        rig.disk.set_descriptors(Some(0));
+        if has_failed_write {
+            assert!(rig.store().sync().is_err());
+        }
+        assert!(matches!(rig.store().purge(), Err(StoreError::Exhausted(_))));
+
+        rig.disk.set_descriptors(None);
+        assert_eq!(rig.store().try_again(), Ok(()));
+        assert_eq!(rig.sequences(), [1, 2, 3, 4]);
+        assert_eq!(rig.store().purge(), Ok(4));
+    }
+}
