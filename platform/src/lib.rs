@@ -20,6 +20,7 @@ mod linux;
 mod portable;
 #[cfg(test)]
 mod tests;
+mod tree;
 
 #[cfg(target_os = "linux")]
 pub use linux::*;

@@ -37,7 +37,11 @@ pub fn read_ahead(file: &File) {
 /// # Errors
 /// The directory cannot be opened, or the disk reports an error.
 pub fn sync_tree(dir: &Path) -> io::Result<()> {
-    Ok(nix::unistd::syncfs(File::open(dir)?)?)
+    match nix::unistd::syncfs(File::open(dir)?) {
+        // A sandbox may lack the call, or forbid it.
+        Err(Errno::ENOSYS | Errno::EPERM) => crate::tree::sync_each(dir),
+        synced => synced.map_err(io::Error::from),
+    }
 }
 
 /// The machine's memory in bytes. Does not need `/proc/meminfo`, which hardened services cannot

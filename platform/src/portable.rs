@@ -33,25 +33,7 @@ pub fn read_ahead(_: &File) {}
 /// # Errors
 /// A file cannot be opened, or the disk reports an error.
 pub fn sync_tree(dir: &Path) -> io::Result<()> {
-    walk(dir, |path| File::open(path)?.sync_all())
-}
-
-/// Visits `dir`, and the directories and regular files below it. Follows no link below `dir`.
-pub(crate) fn walk(dir: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
-    let mut directories = vec![dir.to_owned()];
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(&directory)? {
-            let entry = entry?;
-            let kind = entry.file_type()?;
-            if kind.is_dir() {
-                directories.push(entry.path());
-            } else if kind.is_file() {
-                visit(&entry.path())?;
-            }
-        }
-        visit(&directory)?;
-    }
-    Ok(())
+    crate::tree::sync_each(dir)
 }
 
 /// The machine's memory in bytes.

@@ -74,7 +74,7 @@ fn the_fallback_syncs_every_file_and_directory_and_follows_no_link() {
     fs::write(at("meta.inf"), "x").unwrap();
     std::os::unix::fs::symlink(dir.path(), at("a/loop")).unwrap();
     let mut visited = Vec::new();
-    portable::walk(dir.path(), |path| {
+    crate::tree::walk(dir.path(), |path| {
         visited.push(path.to_owned());
         Ok(())
     })
@@ -97,4 +97,16 @@ fn the_fallbacks_say_what_they_lack() {
 #[cfg(target_os = "linux")]
 fn the_fallback_finds_the_memory_that_linux_reports() {
     assert_eq!(portable::memory_bytes(), crate::memory_bytes());
+}
+
+#[test]
+fn the_fallback_passes_over_files_that_are_removed_meanwhile() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("1.blk");
+    fs::write(&file, "x").unwrap();
+    let walked = crate::tree::walk(dir.path(), |path| {
+        let _ = fs::remove_file(&file);
+        File::open(path).map(drop)
+    });
+    walked.unwrap();
 }

@@ -41,6 +41,7 @@ enum DiskStep {
     ReplaceWith(SharedDisk, PathBuf, Content, Durability),
     ReplaceTogether(SharedDisk, PathBuf, Vec<(PathBuf, Vec<u8>)>),
     Rename(SharedDisk, PathBuf, PathBuf),
+    RenameOrRemove(SharedDisk, PathBuf, PathBuf),
     RemoveFile(SharedDisk, PathBuf),
     RemoveDir(SharedDisk, PathBuf),
     After(Arc<DiskJob>),
@@ -85,6 +86,12 @@ impl DiskStep {
                 (dir, replace_together(&gate.on(disk), dir, files))
             }
             DiskStep::Rename(disk, from, to) => (from, gate.on(disk).rename(from, to)),
+            DiskStep::RenameOrRemove(disk, dir, to) => match gate.on(disk).rename(dir, to) {
+                Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+                    (dir, gate.on(disk).remove_dir_all(dir))
+                }
+                renamed => (dir, renamed),
+            },
             DiskStep::RemoveFile(disk, path) => {
                 (path, remove_file_if_exists(&gate.on(disk), path).map(drop))
             }
@@ -325,6 +332,12 @@ impl DiskJob {
     /// Adds a rename of a file or directory.
     pub fn rename(&mut self, disk: SharedDisk, from: PathBuf, to: PathBuf) {
         self.add(DiskStep::Rename(disk, from, to));
+    }
+
+    /// Adds the rename of a directory that is no longer needed. It is removed instead if it cannot
+    /// be renamed, as in a lower layer of overlayfs.
+    pub(crate) fn rename_or_remove(&mut self, disk: SharedDisk, dir: PathBuf, to: PathBuf) {
+        self.add(DiskStep::RenameOrRemove(disk, dir, to));
     }
 
     /// Adds the removal of a file, if it exists.

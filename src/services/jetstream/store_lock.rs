@@ -19,14 +19,20 @@ const MAX_FILES: usize = 100_000;
 
 /// Keeps other servers off a store directory.
 #[derive(Debug)]
-pub(super) struct StoreLock {
-    directory: Flock<File>,
+pub(super) enum StoreLock {
+    Locked(Flock<File>),
+    /// The file system knows no locks. The open directory still tells whether it is displaced.
+    Unsupported(File),
 }
 
 impl StoreLock {
     /// Whether `dir` no longer leads to the locked directory. Another error proves nothing.
     pub(super) fn is_displaced(&self, dir: &Path) -> bool {
-        match (if_exists(fs::metadata(dir)), self.directory.metadata()) {
+        let held = match self {
+            StoreLock::Locked(directory) => directory.metadata(),
+            StoreLock::Unsupported(directory) => directory.metadata(),
+        };
+        match (if_exists(fs::metadata(dir)), held) {
             (Ok(None), _) => true,
             (Ok(found), Ok(locked)) => !is_same(Some(locked), found),
             _ => false,
@@ -34,7 +40,7 @@ impl StoreLock {
     }
 }
 
-/// Takes the store directory for this server. Nothing is held where the file system knows no locks.
+/// Takes the store directory for this server. Nothing is held if it cannot be opened.
 ///
 /// # Errors
 /// When another process has it.
@@ -45,14 +51,14 @@ pub(super) fn take(dir: &Path, warn: impl FnOnce(String)) -> Result<Option<Store
             Flock::lock(directory, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| errno)
         });
     let lock = match locked {
-        Ok(directory) => Some(StoreLock { directory }),
+        Ok(directory) => Some(StoreLock::Locked(directory)),
         Err(Errno::EWOULDBLOCK) => return Err(in_use(dir, holder(dir))),
         Err(errno) => {
             warn(format!(
                 "The store directory could not be locked against other servers: {}",
                 errno.desc()
             ));
-            None
+            File::open(dir).ok().map(StoreLock::Unsupported)
         }
     };
 
@@ -187,10 +193,11 @@ mod tests {
         let dir = store.path().join("jetstream");
         fs::create_dir(&dir).expect("made");
         let lock = take(&dir, drop).ok().flatten().expect("locked");
-        assert!(!lock.is_displaced(&dir));
+        let locks = [lock, StoreLock::Unsupported(File::open(&dir).expect("opened"))];
+        assert!(!locks.iter().any(|lock| lock.is_displaced(&dir)));
         fs::remove_dir(&dir).expect("removed");
-        assert!(lock.is_displaced(&dir));
+        assert!(locks.iter().all(|lock| lock.is_displaced(&dir)));
         fs::create_dir(&dir).expect("made");
-        assert!(lock.is_displaced(&dir));
+        assert!(locks.iter().all(|lock| lock.is_displaced(&dir)));
     }
 }

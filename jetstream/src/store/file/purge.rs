@@ -174,7 +174,7 @@ impl FileStore {
         swap.remove_dir(disk.clone(), old.clone());
         // Durable before the old directory goes: from here on recovery finishes the purge.
         swap.sync_dir(disk.clone(), self.paths.dir.clone());
-        swap.rename(disk.clone(), self.paths.msgs.clone(), old);
+        swap.rename_or_remove(disk.clone(), self.paths.msgs.clone(), old);
         swap.rename(disk.clone(), staging, self.paths.msgs.clone());
         swap.sync_dir(disk, self.paths.dir.clone());
 

@@ -367,3 +367,15 @@ fn a_purge_without_descriptors_changes_nothing_and_can_be_repeated() {
         assert_eq!(rig.store().purge(), Ok(4));
     }
 }
+
+#[test]
+fn a_purge_removes_a_directory_that_cannot_be_renamed() {
+    let mut rig = Rig::new();
+    rig.put_many("foo", 3);
+    rig.store().sync().unwrap();
+    rig.disk.mount(Rig::dir().join("__msgs__"), false);
+    assert_eq!(rig.store().purge(), Ok(3));
+    assert_eq!(rig.put("foo", "x"), 4);
+    rig.kill_after_sync();
+    assert_eq!(rig.sequences(), [4]);
+}

@@ -1,0 +1,38 @@
+//! Syncing a directory tree without `syncfs`.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+/// Makes everything below `dir` durable, file by file.
+pub(crate) fn sync_each(dir: &Path) -> io::Result<()> {
+    walk(dir, |path| File::open(path)?.sync_all())
+}
+
+/// Visits `dir`, and the directories and regular files below it. Follows no link below `dir`, and
+/// passes over what other threads remove there meanwhile.
+pub(crate) fn walk(dir: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
+    fs::metadata(dir)?;
+    let mut directories = vec![dir.to_owned()];
+    while let Some(directory) = directories.pop() {
+        let Some(entries) = unless_removed(fs::read_dir(&directory))? else { continue };
+        for entry in entries {
+            let entry = entry?;
+            let Some(kind) = unless_removed(entry.file_type())? else { continue };
+            if kind.is_dir() {
+                directories.push(entry.path());
+            } else if kind.is_file() {
+                unless_removed(visit(&entry.path()))?;
+            }
+        }
+        unless_removed(visit(&directory))?;
+    }
+    Ok(())
+}
+
+fn unless_removed<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
