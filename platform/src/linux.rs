@@ -32,6 +32,12 @@ pub fn read_ahead(file: &File) {
     let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
 }
 
+/// Advises the kernel to drop the file's clean pages, so that the next read asks the disk.
+pub fn evict(file: &File) {
+    // Refused advice leaves the read to the cache.
+    let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+}
+
 /// Makes everything below `dir` durable, by syncing its file system.
 ///
 /// # Errors

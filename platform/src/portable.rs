@@ -27,6 +27,9 @@ pub fn reserve(file: &File, offset: u64, len: u64) -> io::Result<()> {
 /// Leaves reading ahead to the kernel, which takes no advice here.
 pub fn read_ahead(_: &File) {}
 
+/// Leaves the file in the page cache: the kernel takes no advice here.
+pub fn evict(_: &File) {}
+
 /// Makes everything below `dir` durable, file by file: `sync` may return before the disk has the
 /// data.
 ///

@@ -16,6 +16,7 @@ macro_rules! contract {
                 file.write_all(b"abc").unwrap();
                 set::reserve(file.as_file(), 3, 1 << 16).unwrap();
                 let (mut reader, mut content) = (file.reopen().unwrap(), Vec::new());
+                set::evict(&reader);
                 set::read_ahead(&reader);
                 reader.read_to_end(&mut content).unwrap();
                 assert_eq!(content, b"abc");

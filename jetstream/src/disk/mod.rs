@@ -211,6 +211,9 @@ pub trait Disk: Debug + Send + Sync {
     /// Hints that the whole file will be read soon. Errors are ignored.
     fn read_ahead(&self, _path: &Path) {}
 
+    /// Hints that the next read of a file should not come from the page cache. Errors are ignored.
+    fn evict(&self, _path: &Path) {}
+
     /// Replaces a small file as a whole: staged as `<name>.tmp`, then renamed over `path`, so
     /// that a reader, or a restart, finds the old content or the new, never a mixture. The staged
     /// bytes are synced before the rename, since a rename may become durable before the data

@@ -82,6 +82,12 @@ impl Disk for RealDisk {
         Ok(Box::new(RealFile(options.open(path)?)))
     }
 
+    fn evict(&self, path: &Path) {
+        if let Ok(file) = File::open(path) {
+            platform::evict(&file);
+        }
+    }
+
     fn read_ahead(&self, path: &Path) {
         if let Ok(file) = File::open(path) {
             platform::read_ahead(&file);

@@ -640,6 +640,11 @@ pub trait Store: Send {
         Ok(None)
     }
 
+    /// Like [`Store::scrub`], but past the page cache, which may hide damage on the disk.
+    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+        self.scrub(from)
+    }
+
     /// Removes the sequences that another replica has deleted.
     fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;
 

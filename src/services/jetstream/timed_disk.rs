@@ -130,6 +130,10 @@ impl Disk for TimedDisk {
         self.disk.metadata(path)
     }
 
+    fn evict(&self, path: &Path) {
+        self.disk.evict(path);
+    }
+
     fn read_ahead(&self, path: &Path) {
         self.disk.read_ahead(path);
     }

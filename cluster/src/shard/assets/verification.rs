@@ -44,8 +44,9 @@ impl Verification {
         self.last.get_or_insert(stream.last_sequence());
 
         let from = self.next;
-        let read =
-            move |store: &mut dyn Store| Some(ShardEvent::Verified(group, store.scrub(from)));
+        let read = move |store: &mut dyn Store| {
+            Some(ShardEvent::Verified(group, store.scrub_uncached(from)))
+        };
         if cx.with_stream(id, |it, cx| it.spawn_job(read, cx)) == Some(true) {
             self.reading_since = Some(cx.time);
         }

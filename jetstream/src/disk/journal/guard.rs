@@ -181,6 +181,10 @@ impl Disk for JournaledDisk {
         self.0.disk.free_bytes(path)
     }
 
+    fn evict(&self, path: &Path) {
+        self.0.disk.evict(path);
+    }
+
     fn read_ahead(&self, path: &Path) {
         self.0.disk.read_ahead(path);
     }

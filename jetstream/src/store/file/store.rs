@@ -346,6 +346,14 @@ impl Store for FileStore {
         self.scrub_block(from.get())
     }
 
+    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+        let position = self.position_at_or_after(from.get());
+        if let Some(block) = self.blocks.iter().skip(position).find(|block| !block.is_empty()) {
+            self.disk.evict(&self.paths.block(block.index));
+        }
+        self.scrub_block(from.get())
+    }
+
     fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()> {
         self.remove_deleted(deleted)
     }
