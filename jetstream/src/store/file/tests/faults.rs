@@ -112,7 +112,7 @@ fn read_errors_are_passed_on_and_not_remembered() {
     let moved = Rig::dir().join("away");
     rig.disk.rename(&rig.file("1.blk"), &moved).unwrap();
     rig.disk.create_dir_all(&rig.file("1.blk")).unwrap();
-    assert!(matches!(rig.store().load(seq(1)), Err(StoreError::Io(_))));
+    assert!(matches!(rig.store().load(seq(1)), Err(StoreError::ReadFailed(_))));
     rig.disk.remove_dir_all(&rig.file("1.blk")).unwrap();
     rig.disk.rename(&moved, &rig.file("1.blk")).unwrap();
     assert!(rig.store().load(seq(1)).expect("readable").is_some());
@@ -267,4 +267,115 @@ fn index_that_may_not_be_written_is_told_and_the_blocks_tell_as_much() {
     rig.disk.set_read_only(false);
     rig.open();
     assert_eq!(rig.shape(), (10, 1, 10));
+}
+
+/// A rollup counted its damaged predecessor, and removed itself in that one's place.
+#[test]
+fn a_purge_that_finds_damage_keeps_the_same_messages_as_without_it() {
+    for (subjects, keep) in [("foo", 1), ("foo", 2), ("*", 1), (">", 1), (">", 3)] {
+        for damaged in 1..=6_u64 {
+            let mut rig = Rig::new();
+            rig.put_many("foo", 3);
+            rig.roll();
+            rig.put_many("foo", 3);
+            rig.store().sync().unwrap();
+            rig.unload();
+            let name = if damaged <= 3 { "1.blk" } else { "2.blk" };
+            let record = rig.read_file(name).len() / 3;
+            assert!(rig.disk.flip_bit(&rig.file(name), (damaged as usize - 1) % 3 * record + 1, 0));
+
+            let request = PurgeRequest { filter: filter(subjects), below: seq(0), keep };
+            rig.store().purge_matching(&request).unwrap();
+            rig.store().scrub(seq(4)).unwrap();
+            let kept: Vec<u64> = (7 - keep..=6).filter(|it| *it != damaged).collect();
+            assert_eq!(rig.sequences(), kept, "{subjects}, keep {keep}, damage in {damaged}");
+        }
+    }
+}
+
+/// While a volume was away, its blocks counted as empty, and their messages as lost.
+#[test]
+fn no_reader_takes_a_missing_directory_for_a_loss() {
+    type Reader = fn(&mut FileStore) -> bool;
+    let readers: [Reader; 6] = [
+        |store| store.load(seq(2)).is_ok(),
+        |store| store.load_next(&filter("foo"), seq(1)).is_ok(),
+        |store| store.load_last(&filter("foo")).is_ok(),
+        |store| store.scrub(seq(1)).is_ok(),
+        |store| store.remove(seq(1)).is_ok(),
+        |store| store.compact(seq(3)).is_ok(),
+    ];
+    for (number, reader) in readers.into_iter().enumerate() {
+        let mut rig = Rig::new();
+        rig.put_many("foo", 3);
+        rig.roll();
+        rig.put("bar", "payload");
+        rig.reopen();
+        rig.unload();
+
+        let away = PathBuf::from("/jetstream/away");
+        rig.disk.rename(&Rig::dir(), &away).unwrap();
+        assert!(!reader(rig.store()), "{number}");
+        rig.disk.rename(&away, &Rig::dir()).unwrap();
+        assert_eq!(rig.sequences(), [1, 2, 3, 4], "{number}");
+    }
+}
+
+#[test]
+fn a_purge_that_a_failed_read_cuts_short_reports_what_it_has_removed() {
+    for subjects in [filter("foo"), SubjectFilter::All] {
+        let mut rig = Rig::new();
+        for _ in 0..3 {
+            rig.put_many("foo", 2);
+            rig.roll();
+        }
+        rig.store().sync().unwrap();
+        rig.unload();
+        rig.effects();
+
+        let request = PurgeRequest { filter: subjects, below: seq(6), keep: 0 };
+        rig.disk.deny(rig.file("2.blk"));
+        assert!(rig.store().purge_matching(&request).is_err());
+        let effects = rig.effects();
+        assert!(
+            effects.iter().any(|it| matches!(it, StoreEffect::RemovedMany { messages: 2, .. }))
+        );
+
+        rig.disk.end_outage();
+        assert_eq!(rig.store().purge_matching(&request), Ok(3));
+    }
+}
+
+/// The purge took the error for a full disk, and failed the store until a restart.
+#[test]
+fn a_purge_without_descriptors_changes_nothing_and_can_be_repeated() {
+    for has_failed_write in [false, true] {
+        let mut rig = Rig::new();
+        rig.put_many("foo", 3);
+        rig.store().sync().unwrap();
+        rig.store().blocks.iter_mut().for_each(|block| block.file = None);
+        rig.put("foo", "buffered");
+        rig.disk.set_descriptors(Some(0));
+        if has_failed_write {
+            assert!(rig.store().sync().is_err());
+        }
+        assert!(matches!(rig.store().purge(), Err(StoreError::Exhausted(_))));
+
+        rig.disk.set_descriptors(None);
+        assert_eq!(rig.store().try_again(), Ok(()));
+        assert_eq!(rig.sequences(), [1, 2, 3, 4]);
+        assert_eq!(rig.store().purge(), Ok(4));
+    }
+}
+
+#[test]
+fn a_purge_removes_a_directory_that_cannot_be_renamed() {
+    let mut rig = Rig::new();
+    rig.put_many("foo", 3);
+    rig.store().sync().unwrap();
+    rig.disk.mount(Rig::dir().join("__msgs__"), false);
+    assert_eq!(rig.store().purge(), Ok(3));
+    assert_eq!(rig.put("foo", "x"), 4);
+    rig.kill_after_sync();
+    assert_eq!(rig.sequences(), [4]);
 }
