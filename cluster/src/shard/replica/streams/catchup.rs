@@ -169,19 +169,16 @@ impl StreamReplica {
         repair: Option<Repair>,
         cx: &mut ClusterContext<'_>,
     ) {
+        // The only member has no successor, and new peers need its log before they can reply.
+        let keeps_lead = repair.is_some() && cx.groups.peers(self.id) == [cx.own];
         self.progress.catch_up =
             Some(CatchUp { last, repair, due: cx.time, reported: cx.time, ..CatchUp::default() });
-        if self.leads.is_some() && !self.repairs_alone(cx) {
+        if self.leads.is_some() && !keeps_lead {
             cx.step_down(self.id, None);
         }
         cx.work.stalled.insert(self.id);
         self.update_status(cx);
         self.request_catch_up(cx);
-    }
-
-    /// Whether the replica is under repair, and is the only one.
-    fn repairs_alone(&self, cx: &ClusterContext<'_>) -> bool {
-        self.repair_peers(cx).is_some_and(|peers| peers.is_empty())
     }
 
     fn report_catch_up(&self, cx: &mut ClusterContext<'_>) {
@@ -208,7 +205,8 @@ impl StreamReplica {
     pub(super) fn request_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
         self.close_inbox(cx);
         let is_urgent = self.is_catch_up_urgent(cx);
-        let is_alone = self.repairs_alone(cx);
+        let others = self.repair_peers(cx);
+        let is_alone = others.as_ref().is_some_and(Vec::is_empty);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         catch_up.is_urgent = is_urgent;
         catch_up.is_alone = is_alone;
@@ -247,6 +245,7 @@ impl StreamReplica {
             // A Go server answers only while it leads. Each request to a Go follower would wait for
             // its timeout.
             let mut peers = raft.members().peers.clone();
+            peers.extend(others.into_iter().flatten());
             peers.retain(|peer| {
                 *peer != cx.own
                     && (Some(*peer) == self.leader
@@ -257,7 +256,10 @@ impl StreamReplica {
             let peers = || peers.iter().copied();
             let next = peers().filter(|peer| Some(*peer) > repair.peer).min().or(peers().min());
             let leader = self.leader.filter(|leader| *leader != cx.own && repair.peer.is_none());
-            repair.peer = leader.or(next);
+            repair.ask(leader.or(next));
+            if repair.peer.is_none() && self.leads.is_some() {
+                return;
+            }
             if let Some(peer) = repair.peer
                 && (Some(peer) != self.leader || (!is_served && cx.has_extensions(peer)))
             {
@@ -337,7 +339,8 @@ impl StreamReplica {
 
     /// Stores the messages of one turn, as far as the write budget allows.
     fn store_batch(&mut self, cx: &mut ClusterContext<'_>) {
-        let others = self.repair_peers(cx);
+        // After a start the assignment may be old, and leave out a peer that has the messages.
+        let others = self.repair_peers(cx).filter(|_| !cx.meta.assignments().is_recovering());
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         catch_up.is_alone = false;
         let system = &cx.settings.system_account;

@@ -12,8 +12,8 @@
 //! damaged. So that peer says which messages it cannot supply however far it applies its log. If it
 //! catches up and nobody leads, it goes on from this replica's store, and can then supply the rest.
 //!
-//! Invariant: a sequence counts as unrecoverable only when every other member, if there is any, has
-//! lost it too or has yet to fetch it.
+//! Invariant: a sequence counts as unrecoverable only when every other member or assigned peer, if
+//! there is any, has lost it too or has yet to fetch it.
 
 use super::StreamReplica;
 use super::catchup::SyncRequest;
@@ -134,6 +134,13 @@ pub(crate) fn wanted(
 }
 
 impl Repair {
+    /// Records who gets the next request. Its last reply no longer counts: a peer is silent while
+    /// it stores what it has fetched.
+    pub(super) fn ask(&mut self, peer: Option<PeerId>) {
+        self.peer = peer;
+        self.unfetched.retain(|other, _| Some(*other) != peer);
+    }
+
     /// Decodes what the peer has sent, and gives up what none of the `others` can supply, if they
     /// are known. For `is_up_to_date` see [`wanted`].
     pub(crate) fn read(
@@ -144,9 +151,8 @@ impl Repair {
         is_up_to_date: bool,
         now: Time,
     ) -> Repairs {
-        // A peer's new reply replaces its last one.
-        let sender = self.peer.filter(|_| !sent.is_empty());
-        self.unfetched.retain(|peer, it| now < it.expires && Some(*peer) != sender);
+        let sender = self.peer;
+        self.unfetched.retain(|_, it| now < it.expires);
 
         let mut messages = Vec::new();
         let mut gone = Vec::new();
@@ -219,12 +225,10 @@ impl StreamReplica {
         let is_removed = |peer: &PeerId| {
             !group.has(*peer) && group.desired.iter().any(|it| it.removed.contains(peer))
         };
+        // A peer has its copy before it becomes a member, and until it leaves the assignment. And
+        // this log may not name all members.
         let mut peers = raft.members().peers.clone();
-        let is_partial = peers.len() < raft.members().cluster_size as usize;
-        if is_partial || raft.damaged() || peers.iter().any(is_removed) {
-            // This log may not name all members.
-            peers.extend_from_slice(&group.peers);
-        }
+        peers.extend_from_slice(&group.peers);
         peers.retain(|peer| *peer != cx.own && !is_removed(peer));
         Some(peers)
     }
@@ -367,6 +371,9 @@ impl StreamReplica {
 
 #[cfg(test)]
 mod tests {
+    use super::{Repair, Unfetched};
+    use crate::meta::nodes::peer_id;
+    use crate::raft::Time;
     use crate::shard::Settings;
     use crate::shard::tests::membership::dismiss;
     use crate::shard::tests::repair::{at_rest, counts, damage, payloads, put_to_rest};
@@ -468,6 +475,62 @@ mod tests {
                 assert_eq!(cluster.peers("S").contains(&host), change == "scale", "{case}");
             }
         }
+    }
+
+    #[test]
+    fn a_change_of_peers_that_meets_damage_can_be_taken_back_or_interrupted() {
+        for (moves, then) in [(true, "cancel"), (false, "update"), (true, "kill"), (false, "kill")]
+        {
+            let mut cluster = at_rest(json!({ "num_replicas": 1 }));
+            let host = cluster.peers("S")[0];
+            damage(&cluster, host, 7);
+            let elsewhere = json!({ "placement": { "tags": [format!("s{}", (host + 1) % 3)] } });
+            cluster.begin_edit(if moves { elsewhere } else { json!({ "num_replicas": 3 }) });
+            cluster.wait_until("the repair", |it| it.log().contains("is damaged on this server"));
+
+            match then {
+                "cancel" => cluster.publish(host, "$JS.API.STREAM.CANCEL_MOVE.S", "nobody", "", ""),
+                "update" => cluster.begin_edit(json!({ "num_replicas": 1 })),
+                _ => cluster.restart_all(false),
+            }
+            cluster.converge();
+            let mut expected = payloads();
+            expected.remove(7);
+            assert_eq!(cluster.content("S"), expected, "{then}, moves: {moves}");
+            assert_eq!(cluster.send("s.a", "", "next")["seq"], 21, "{then}, moves: {moves}");
+        }
+    }
+
+    /// At the end of a move or a scale-down, the last member took itself for the only copy.
+    #[test]
+    fn a_peer_that_is_assigned_but_no_member_supplies_a_message() {
+        let mut cluster = at_rest(json!({ "num_replicas": 2 }));
+        let leader = cluster.leading("S");
+        let other = cluster.peers("S").into_iter().find(|it| *it != leader).expect("a follower");
+        let other = peer_id(&format!("s{other}"));
+        let id = cluster.group_id(leader, "S").expect("a group");
+        cluster.drop_messages("ASSIGNMENT.RECONCILE", None);
+        let removed = cluster.inside(leader, "S", |_, cx| {
+            cx.with_raft(id, |raft, now, effects| raft.remove_peer(other, now, effects))
+        });
+        assert_eq!(removed, Some(Ok(())));
+        cluster.seconds(1);
+
+        damage(&cluster, leader, 7);
+        read(&mut cluster, 7);
+        cluster.seconds(5);
+        assert_eq!(counts(&mut cluster)[leader], (1, 0), "{}", cluster.log());
+    }
+
+    #[test]
+    fn what_a_peer_had_yet_to_fetch_counts_only_until_it_is_asked_again() {
+        let [fetching, other] = ["a", "b"].map(peer_id);
+        let mut repair = Repair::default();
+        repair.unfetched.insert(fetching, Unfetched { first: 1, last: 9, expires: Time::MAX });
+        repair.ask(Some(other));
+        assert!(repair.lacks(fetching, 5));
+        repair.ask(Some(fetching));
+        assert!(!repair.lacks(fetching, 5));
     }
 
     #[test]
