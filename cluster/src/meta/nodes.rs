@@ -286,9 +286,12 @@ impl Nodes {
     /// Whether a server is the last choice for new streams and consumers. Unlike an impaired one, a
     /// server that only cannot write keeps its readers.
     pub(crate) fn is_avoided(&self, peer: PeerId) -> bool {
-        self.is_impaired(peer)
-            || self.has_unreadable(peer)
-            || self.get(peer).is_some_and(|node| node.unwritable_at.is_some())
+        self.is_impaired(peer) || self.has_unreadable(peer) || self.is_unwritable(peer)
+    }
+
+    /// Whether a server's disk refuses writes, or an error of it has stopped a replica.
+    pub(crate) fn is_unwritable(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| node.unwritable_at.is_some())
     }
 
     /// Whether a server cannot read a block of the stream with this group.

@@ -250,17 +250,28 @@ impl Raft {
         self.wake_as_leader(now);
     }
 
-    /// Handles the entry `index`, which names this member as the successor. An observer declines.
+    /// Handles the entry `index`, which names this member as the successor. An observer declines,
+    /// and so does an unfit member.
     pub(super) fn on_transfer(&mut self, index: Index, now: Time, effects: &mut Effects) {
-        if !self.observer {
-            self.transfer = true;
-            self.election_due = now + self.parameters.transfer_timeout;
-        } else if self.has_extensions {
+        let declines = self.has_extensions && (self.observer || self.fitness.is_unfit);
+        if declines {
             self.send_extension(None, ExtensionKind::TransferDeclined, (0, index), effects);
+        }
+        if !self.observer {
+            let delay =
+                if declines { self.unfit_delay() } else { self.parameters.transfer_timeout };
+            self.transfer = true;
+            self.election_due = now + delay;
         }
     }
 
-    /// Campaigns in place of a successor that has declined. The former leader goes last.
+    /// How long an unfit member leaves the election after a declined transfer to the others.
+    fn unfit_delay(&mut self) -> Time {
+        2 * self.parameters.campaign_retry + self.random.between(self.parameters.campaign_timeout)
+    }
+
+    /// Campaigns in place of a successor that has declined. The other followers go first, then the
+    /// former leader, then the unfit members.
     pub(super) fn on_declined_transfer(&mut self, message: Extension, now: Time) {
         let is_current =
             message.term == self.hard_state.term && self.members.contains(message.from);
@@ -270,7 +281,10 @@ impl Raft {
 
         self.end_quiescence(now);
         self.transfer = true;
-        if self.handed_over_in == Some(message.term) {
+        if self.fitness.is_unfit {
+            let due = now + self.unfit_delay();
+            self.election_due = self.election_due.min(due);
+        } else if self.handed_over_in == Some(message.term) {
             self.election_due = self.election_due.min(now + self.parameters.campaign_retry);
         } else {
             self.campaign(now);

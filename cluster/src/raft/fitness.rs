@@ -42,6 +42,8 @@ pub(super) struct Fitness {
     unreached_at: Time,
     /// The last term in which this member has asked to hand over.
     resigned_in: Term,
+    /// See [`Raft::set_unfit`].
+    pub(super) is_unfit: bool,
 }
 
 impl Fitness {
@@ -54,6 +56,13 @@ impl Fitness {
 }
 
 impl Raft {
+    /// Sets whether the layer above could not serve as the leader, which a current log does not
+    /// show. The member then declines transfers and makes no offers. Unlike an observer it still
+    /// campaigns: its log may be the only one that can win.
+    pub fn set_unfit(&mut self, is_unfit: bool) {
+        self.fitness.is_unfit = is_unfit;
+    }
+
     /// Whether this member's disk has finished nothing for seconds, while those of a quorum have.
     pub fn has_stalled_disk(&self, now: Time) -> bool {
         let Some((writing, behind)) = self.fitness.writing_since.zip(self.fitness.behind_since)
@@ -95,6 +104,7 @@ impl Raft {
 
         let is_fit = matches!(self.role, Role::Follower(_))
             && !self.observer
+            && !self.fitness.is_unfit
             && !self.damaged()
             && !self.is_catching_up()
             && !self.has_stalled_disk(now)

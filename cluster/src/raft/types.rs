@@ -111,7 +111,7 @@ pub enum ExtensionKind {
     /// The sender wants to hear from the leader, or from a candidate. If `id` is that of a member,
     /// that member does, and the sender offers to lead because it hears both.
     Wake,
-    /// The entry `index` names the sender as the successor, but it is an observer.
+    /// The entry `index` names the sender as the successor, but it is an observer or unfit.
     TransferDeclined,
 }
 

@@ -222,6 +222,7 @@ impl ClusterState {
         let is_full = self.disk_reserve.as_mut().is_some_and(|reserve| reserve.tick(cx));
         let is_unwritable = is_full
             || cx.groups.has_failed_logs()
+            || cx.groups.needs_restart()
             || cx.engine.needs_restart()
             || self.hosting.failures().cannot_create_stores(cx.time);
         cx.shards.shared().unwritable.set(cx.shard.index, usize::from(is_unwritable));

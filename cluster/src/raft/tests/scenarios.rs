@@ -146,6 +146,25 @@ fn a_step_down_to_an_observer_costs_no_election_timeout() {
 }
 
 #[test]
+fn an_unfit_successor_leads_only_if_no_other_member_will() {
+    for (count, is_needed) in [(2, false), (3, false), (2, true)] {
+        let mut group = Group::new(count);
+        group.run(SECOND);
+        let leader = group.leader().unwrap();
+        let unfit = group.followers()[0];
+        (0..count).for_each(|at| group.with(at, |raft, _, _| raft.set_extensions(true)));
+        group.with(unfit, |raft, _, _| raft.set_unfit(true));
+        group.with(leader, |raft, now, _| raft.set_observer(is_needed, now));
+
+        let successor = Some(id(unfit));
+        group.with(leader, |raft, now, effects| raft.step_down(successor, now, effects)).unwrap();
+        let began = group.now;
+        assert_eq!(group.wait_for_leader() == unfit, is_needed);
+        assert!(group.now - began < 4 * SECOND, "sooner than by the election timeout");
+    }
+}
+
+#[test]
 fn everybody_votes_for_the_successor() {
     let mut group = Group::new(9);
     let leader = group.leader().unwrap();

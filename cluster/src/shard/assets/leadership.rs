@@ -289,9 +289,7 @@ impl Leadership {
 
         let with_successor = |id| {
             let peer = best_successor(id, assets, cx)?;
-            let is_current = assets.replicas().catch_up_lag(id, peer).is_none();
-            let suits = cx.nodes.takes_work(peer) && !cannot_read(peer, id, assets, cx);
-            (is_current && suits).then_some((id, peer))
+            (cx.nodes.is_online(peer) && !is_unfit(peer, id, assets, cx)).then_some((id, peer))
         };
         let transfers: Vec<_> =
             led.into_iter().filter_map(with_successor).take(FIRST_TRANSFERS).collect();
@@ -336,11 +334,9 @@ impl Leadership {
             {
                 let (count, candidates) = surplus.entry(replica.peer).or_default();
                 *count += 1;
-                let is_current = replica.lag == 0
-                    && now < replica.last_seen + Time::from_secs(2)
-                    && assets.replicas().catch_up_lag(id, replica.peer).is_none();
-                let suits = cx.nodes.takes_work(replica.peer)
-                    && !cannot_read(replica.peer, id, assets, cx)
+                let is_current = replica.lag == 0 && now < replica.last_seen + Time::from_secs(2);
+                let suits = cx.nodes.is_online(replica.peer)
+                    && !is_unfit(replica.peer, id, assets, cx)
                     && !strands_workers(replica.peer, id, assets, cx);
                 if is_free && is_current && suits {
                     candidates.push(id);
@@ -432,7 +428,9 @@ pub(crate) fn requested_successor(
     }
 
     shuffle(&mut peers, cx.random);
-    peers.sort_by_key(|peer| strands_workers(*peer, id, assets, cx));
+    peers.sort_by_key(|peer| {
+        (is_unfit(*peer, id, assets, cx), strands_workers(*peer, id, assets, cx))
+    });
     let suits = |peer: &PeerId| {
         cx.nodes.get(*peer).is_some_and(|node| {
             node.online
@@ -448,6 +446,14 @@ pub(crate) fn requested_successor(
 /// stops in its turn, workers can wait for missed heartbeats.
 fn strands_workers(peer: PeerId, id: GroupId, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
     cx.nodes.get(peer).is_some_and(|node| node.is_go) && assets.replicas().consumer(id).is_some()
+}
+
+/// Whether a peer may be unable to serve as a group's leader, even if its log is current.
+fn is_unfit(peer: PeerId, id: GroupId, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
+    cx.nodes.is_impaired(peer)
+        || cx.nodes.is_unwritable(peer)
+        || cannot_read(peer, id, assets, cx)
+        || assets.replicas().catch_up_lag(id, peer).is_some()
 }
 
 /// Whether a peer cannot read the stream that a group belongs to.
@@ -473,9 +479,9 @@ pub(super) fn best_successor(
     let is_far = |peer| cx.nodes.get(peer).is_none_or(|node| node.cluster != cx.settings.cluster);
     let best = peers.iter().min_by_key(|found| {
         let peer = found.peer;
-        let is_impaired = cx.nodes.is_impaired(peer) || cannot_read(peer, id, assets, cx);
+        let is_last_choice = is_unfit(peer, id, assets, cx);
         let is_second_choice = found.lag > USUAL_LAG || strands_workers(peer, id, assets, cx);
-        (!cx.nodes.is_online(peer), is_far(peer), is_impaired, is_second_choice, found.lag)
+        (!cx.nodes.is_online(peer), is_far(peer), is_last_choice, is_second_choice, found.lag)
     });
     best.map(|found| found.peer)
 }

@@ -515,6 +515,13 @@ impl Groups {
         }
     }
 
+    /// See [`Raft::set_unfit`].
+    pub(crate) fn set_unfit(&mut self, id: GroupId, is_unfit: bool) {
+        if let Some(group) = self.groups.get_mut(&id) {
+            group.raft.set_unfit(is_unfit);
+        }
+    }
+
     /// The entries of a group that are not committed yet.
     pub(crate) fn uncommitted(&self, id: GroupId) -> u64 {
         self.raft(id).map_or(0, |raft| raft.last().index.0.saturating_sub(raft.progress().0.0))

@@ -399,8 +399,12 @@ impl StreamReplica {
         })
     }
 
-    /// Tells a stream replica whether it is consistent, is current, and knows all its consumers.
+    /// Tells a stream replica whether it is consistent, is current, and knows all its consumers,
+    /// and its group whether it could lead.
     pub(super) fn update_status(&mut self, cx: &mut ClusterContext<'_>) {
+        let has_failed = self.failure.is_some() || self.progress.retried.is_some();
+        cx.groups.set_unfit(self.id, has_failed || self.is_catching_up());
+
         let is_up_to_date = self.is_up_to_date(cx);
         let Some(stream) = cx.engine.stream(self.stream) else { return };
 
@@ -609,6 +613,8 @@ mod tests {
     use super::*;
     use crate::shard::tests::test_cluster::TestCluster;
     use jetstream::store::deletes::ReplicatedState;
+    use jetstream::store::error::StoreError;
+    use serde_json::json;
 
     #[test]
     fn only_a_leader_serves_catch_ups_and_only_a_whole_store_serves_repairs() {
@@ -639,10 +645,62 @@ mod tests {
         assert!(!replica.is_at_rest() && !replica.serves("other", "G"));
     }
 
+    /// Streams that the first server leads, and whose replicas on the third have failed and so
+    /// left an entry unapplied.
+    fn with_failed_followers(names: &[&str]) -> TestCluster {
+        let mut cluster = TestCluster::new(3);
+        // The balancing of the start ends.
+        cluster.seconds(70);
+        for name in names {
+            cluster.add_stream(json!({ "name": name }));
+            cluster.seconds(1);
+            cluster.hand_over(name, 0);
+        }
+        for name in names {
+            let id = cluster.group_id(2, name).expect("a group");
+            cluster.inside(2, name, |state, cx| {
+                let replica = state.assets.replicas_mut().stream_mut(id).expect("a replica");
+                replica.store_failed(&StoreError::Io("bad sector".to_owned()), cx);
+            });
+            assert_eq!(cluster.send(name, "", "0")["seq"], 1);
+        }
+        cluster.seconds(2);
+        cluster
+    }
+
+    /// It neither campaigned nor declined, so the others waited for their election timeouts.
+    #[test]
+    fn a_failed_replica_declines_the_leadership() {
+        let mut cluster = with_failed_followers(&["S"]);
+        let request = json!({ "placement": { "preferred": "s2" } }).to_string();
+        cluster.publish(0, "$JS.API.STREAM.LEADER.STEPDOWN.S", "nobody", "", &request);
+        cluster.seconds(2);
+        assert_eq!(cluster.elected("S"), Some(1), "{}", cluster.log());
+    }
+
+    /// Its logs were current and it led nothing, so every leader chose it.
+    #[test]
+    fn no_leader_is_spread_onto_a_server_with_failed_replicas() {
+        let names = ["K0", "K1", "K2", "K3", "K4", "K5"];
+        let mut cluster = with_failed_followers(&names);
+        for name in &names[3..] {
+            cluster.hand_over(name, 1);
+        }
+        let terms = |cluster: &TestCluster| {
+            names.map(|name| cluster.raft_of(0, name).expect("a member").hard_state().term)
+        };
+        let before = terms(&cluster);
+        for name in names {
+            cluster.inside(0, name, |state, cx| state.leadership.balance_soon(cx.time));
+        }
+        cluster.seconds(20);
+        assert_eq!(terms(&cluster), before, "{}", cluster.log());
+    }
+
     /// Consumers are checked between the retry and its failure, so their leaders stayed for 10 s.
     #[test]
     fn a_replica_has_not_recovered_before_its_retry_has_succeeded() {
-        let mut cluster = TestCluster::with_stream(serde_json::json!({}));
+        let mut cluster = TestCluster::with_stream(json!({}));
         cluster.seconds(1);
         let server = cluster.follower("S");
         let id = cluster.group_id(server, "S").expect("a group");
