@@ -5,6 +5,9 @@
 //! be ahead of this server's: the clocks differ, or this server's was set back since. Each replica
 //! converts them, or it would redeliver late when it leads. It cannot simply cut them off at the
 //! present, because a NAK with a delay is recorded as a delivery in the future.
+//!
+//! The times in `o.dat` are converted likewise when it is read. Otherwise the step that corrects a
+//! clock which was behind at the start would move them into the future.
 
 use super::pending_scan::Pass;
 use super::replicated::CommittedState;
@@ -14,7 +17,7 @@ use crate::consumer::store::pending_map::NEVER_DELIVERED;
 use crate::consumer::store::state::ConsumerState;
 use crate::store::error::StoreResult;
 use crate::types::ConsumerSequence;
-use crate::util::clock::ClockStep;
+use crate::util::clock::{ClockStep, offset_from};
 use crate::util::time::Timestamp;
 
 impl CommittedState {
@@ -28,7 +31,7 @@ impl CommittedState {
     ) {
         let is_new = self.store.state().is_ok_and(|state| delivery > state.delivered.consumer);
         if is_new && at != NEVER_DELIVERED {
-            self.clock_offset = now.nanos().saturating_sub(at.nanos()).min(0);
+            self.clock_offset = offset_from(at, now);
         }
     }
 
@@ -54,7 +57,7 @@ impl Consumer {
         now: Timestamp,
     ) -> StoreResult<()> {
         if let (Some(committed), Some(written)) = (&mut self.committed, written) {
-            committed.clock_offset = now.nanos().saturating_sub(written.nanos()).min(0);
+            committed.clock_offset = offset_from(written, now);
             state.pending.shift(committed.clock_offset);
         }
         self.restore_committed(state)

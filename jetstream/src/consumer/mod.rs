@@ -266,7 +266,8 @@ impl Consumer {
     ///
     /// # Errors
     /// Store errors from finding the start sequence or writing the first state.
-    pub fn new(turn: &mut Turn<'_>, new: NewConsumer) -> StoreResult<Consumer> {
+    pub fn new(turn: &mut Turn<'_>, mut new: NewConsumer) -> StoreResult<Consumer> {
+        new.store.convert_stored_times(turn.now);
         let config = new.store.config();
         let stream = turn.store.config();
         let mode = if config.is_push() {

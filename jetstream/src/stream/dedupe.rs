@@ -183,8 +183,8 @@ impl Dedupe {
 
     /// Shifts the timestamps after a step of the wall clock, so that the window keeps its length.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.ids.times_mut());
-        step.shift(&mut self.deadline);
+        step.shift_stored(self.ids.times_mut());
+        self.deadline = self.ids.oldest().map(|oldest| oldest.stored.saturating_add(self.window));
     }
 
     pub(super) fn next_deadline(&self) -> Option<Timestamp> {
@@ -323,6 +323,20 @@ mod tests {
             dedupe.expire(at(10_120 + seconds));
             assert_eq!(dedupe.len(), 0);
         }
+    }
+
+    /// The ids from the store moved into the future, and kept all later ones from expiring.
+    #[test]
+    fn ids_expire_after_a_clock_that_was_behind_at_the_start_is_corrected() {
+        let mut dedupe = Dedupe::new(120 * SECOND);
+        dedupe.insert(b"stored", sequence(1), at(10_000));
+        dedupe.insert(b"new", sequence(2), at(5));
+        let step = WallClock::new(at(10), Duration::ZERO).look(at(10_020), Duration::ZERO);
+        dedupe.clock_stepped(step.expect("a step"));
+        assert_eq!(dedupe.find(b"stored", at(10_119)), Some(sequence(1)));
+        assert_eq!(dedupe.next_deadline(), Some(at(10_140)));
+        dedupe.expire(at(10_140));
+        assert_eq!(dedupe.len(), 0);
     }
 
     #[test]

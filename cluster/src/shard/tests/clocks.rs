@@ -14,8 +14,8 @@ use std::time::Duration;
 
 /// Message 0 is unacknowledged, with an ack wait of 30 s. Message 1 has a NAK with a delay of 100
 /// s.
-fn with_pending_messages() -> TestCluster {
-    let mut cluster = TestCluster::with_stream(json!({}));
+fn with_pending_messages(replicas: usize) -> TestCluster {
+    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
     cluster.add_consumer(json!({ "ack_wait": 30 * SECOND }));
     cluster.fill(0..2);
     let messages = cluster.fetch("c", 2);
@@ -52,7 +52,7 @@ fn assert_waits_keep_their_length(cluster: &mut TestCluster) {
 #[test]
 fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
     for seconds in [-1_200, 1_200] {
-        let mut cluster = with_pending_messages();
+        let mut cluster = with_pending_messages(3);
         set_clocks(&mut cluster, seconds);
         cluster.step_down("S.c");
         assert_waits_keep_their_length(&mut cluster);
@@ -64,7 +64,7 @@ fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
 #[test]
 fn logs_and_snapshots_of_a_clock_that_was_ahead_delay_no_redelivery() {
     for has_snapshot in [false, true] {
-        let mut cluster = with_pending_messages();
+        let mut cluster = with_pending_messages(3);
         if has_snapshot {
             cluster.compact_logs();
         }
@@ -72,6 +72,22 @@ fn logs_and_snapshots_of_a_clock_that_was_ahead_delay_no_redelivery() {
         set_clocks(&mut cluster, -1_200);
         (0..3).for_each(|server| cluster.start(server));
         cluster.seconds(12);
+        assert_waits_keep_their_length(&mut cluster);
+    }
+}
+
+/// The correction also moved the times from `o.dat`, which had been right.
+#[test]
+fn a_start_with_a_clock_that_is_behind_delays_no_redelivery() {
+    for (replicas, is_corrected) in [(1, false), (1, true), (3, true)] {
+        let mut cluster = with_pending_messages(replicas);
+        (0..3).for_each(|server| cluster.kill(server, false));
+        set_clocks(&mut cluster, -1_200);
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.seconds(12);
+        if is_corrected {
+            set_clocks(&mut cluster, 1_200);
+        }
         assert_waits_keep_their_length(&mut cluster);
     }
 }

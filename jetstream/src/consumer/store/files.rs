@@ -65,6 +65,8 @@ pub struct ConsumerFiles {
     created: DateTime,
     key: Option<Box<AssetKey>>,
     first: Option<Box<FirstWrites>>,
+    /// The [`codec::encoded_at`] of the state that was read, until its times are converted.
+    pub(super) written: Option<Timestamp>,
 }
 
 /// What the next job does before anything else.
@@ -88,8 +90,14 @@ impl ConsumerFiles {
         created: DateTime,
         config: &ConsumerConfig,
     ) -> StoreResult<(Self, Option<ConsumerState>)> {
-        let mut files =
-            ConsumerFiles { directory, name: name.into(), created, key: None, first: None };
+        let mut files = ConsumerFiles {
+            directory,
+            name: name.into(),
+            created,
+            key: None,
+            first: None,
+            written: None,
+        };
 
         let is_new = !files.exists(META)?;
         let is_empty = is_new && !files.exists(STATE)?;
@@ -163,6 +171,7 @@ impl ConsumerFiles {
         let rewrite = self.open_key()?;
         let plain = self.read_state()?;
         let state = plain.as_deref().map(codec::decode).transpose()?;
+        self.written = plain.as_deref().and_then(codec::encoded_at);
         if rewrite {
             self.change_key(config, plain)?;
         } else if is_new {

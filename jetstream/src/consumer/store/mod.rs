@@ -22,7 +22,7 @@ use crate::config::ConsumerConfig;
 use crate::disk::{DiskJob, is_file_name};
 use crate::store::error::{StoreError, StoreResult};
 use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
-use crate::util::clock::ClockStep;
+use crate::util::clock::{ClockStep, offset_from};
 use crate::util::time::{DateTime, Timestamp};
 use files::{ConsumerDirectory, ConsumerFiles};
 use run::DeliveryRun;
@@ -255,6 +255,14 @@ impl ConsumerStore {
         self.changed(!self.state.pending.is_empty(), ());
     }
 
+    /// Moves the times of a state that was just read back by as much as the clock is behind its
+    /// writer's. That calls for no write: the times in the file may be the right ones.
+    pub(crate) fn convert_stored_times(&mut self, now: Timestamp) {
+        if let Some(written) = self.files.as_mut().and_then(|files| files.written.take()) {
+            self.state.pending.shift(offset_from(written, now));
+        }
+    }
+
     /// Forgets the redeliveries of messages below `sequence`; 0 forgets none.
     pub fn remove_redelivered_below(&mut self, sequence: StreamSequence) {
         let changed = self.state.remove_redelivered_below(sequence);
@@ -405,6 +413,8 @@ impl ConsumerStore {
     fn write(&mut self, now: Timestamp) -> StoreResult<()> {
         let Some(files) = &mut self.files else { return Ok(()) };
         self.write_from = Timestamp::ZERO;
+        // The state is no longer the one that was read.
+        files.written = None;
         let is_written = files.write_first_state(&self.state, now)?;
         self.dirty = !is_written;
         self.was_set |= is_written;

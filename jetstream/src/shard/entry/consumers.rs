@@ -207,8 +207,10 @@ impl StreamEntry {
             // The leader's state replaces a damaged one.
             opened => opened.and_then(Result::ok),
         };
-        let earlier =
-            earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
+        let earlier = earlier.filter(ConsumerStore::has_state).and_then(|mut store| {
+            store.convert_stored_times(cx.now);
+            store.state().ok().cloned()
+        });
         // No log has the initial state of a replica, so its files must.
         let is_unsaved = is_replica && earlier.is_none() && initial.is_some();
 
