@@ -17,6 +17,8 @@ const SILENT: Duration = Duration::from_secs(150);
 const REPORTED_FOR: Duration = Duration::from_secs(2);
 /// How exactly statistics show their server's clock: they take time to arrive.
 const CLOCK_PRECISION: Duration = Duration::from_millis(500);
+/// How long statistics may be on their way. Their server's clock seems behind by that much.
+pub(crate) const MAX_STATSZ_DELAY: Duration = Duration::from_secs(30);
 
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
@@ -86,6 +88,8 @@ pub struct Node {
     pub started: Timestamp,
     /// What its clock showed when the local server started, going by its last statistics.
     pub clock_origin: Option<Timestamp>,
+    /// The last statistics seemed late, so `clock_origin` is from those before.
+    pub was_late: bool,
     /// How often this process has published its statistics.
     pub reports: u32,
     /// The server has announced its shutdown or lame duck mode.
@@ -128,6 +132,7 @@ impl Node {
             seen: now,
             started: statsz.start.map(DateTime::to_timestamp).unwrap_or_default(),
             clock_origin: server.time.map(|time| time.saturating_sub(now)),
+            was_late: false,
             reports: 1,
             has_left: false,
             impaired_at: None,
@@ -136,6 +141,17 @@ impl Node {
             unreadable: BTreeMap::new(),
             foreign_at: None,
         })
+    }
+
+    /// Keeps the `known` clock if these statistics may only be late. The next ones tell that from
+    /// a clock that was set back.
+    fn discount_delay(&mut self, known: &Node) {
+        let Some((before, after)) = known.clock_origin.zip(self.clock_origin) else { return };
+        let delay = before.saturating_since(after);
+        self.was_late = !known.was_late && (CLOCK_PRECISION..=MAX_STATSZ_DELAY).contains(&delay);
+        if self.was_late {
+            self.clock_origin = known.clock_origin;
+        }
     }
 
     /// The bytes available for another stream, given that `assigned` bytes are reserved by
@@ -397,6 +413,7 @@ impl Nodes {
                 node.reports = known.reports.saturating_add(1);
                 node.has_left = known.has_left;
                 node.online = !known.has_left;
+                node.discount_delay(known);
             } else if known.online
                 && known.jetstream
                 && (!node.jetstream || node.cluster != known.cluster)
@@ -495,6 +512,22 @@ mod tests {
         // A server in lame duck mode goes on publishing statistics.
         nodes.update(at(SILENT));
         assert!(!nodes.is_online(peer));
+    }
+
+    #[test]
+    fn one_late_report_is_no_clock_skew() {
+        let node = |name: &str, origin: i64| Node {
+            name: name.to_owned(),
+            jetstream: true,
+            clock_origin: Some(Timestamp::from_seconds(origin)),
+            ..Node::default()
+        };
+        let mut nodes = Nodes::default();
+        nodes.update(node("a", 100));
+        for (origin, skew) in [(100, 0), (95, 0), (100, 0), (95, 0), (95, 5), (103, 3), (40, 60)] {
+            nodes.update(node("b", origin));
+            assert_eq!(nodes.clock_skew().as_secs(), skew, "{origin}");
+        }
     }
 
     #[test]

@@ -7,13 +7,10 @@
 //! Invariant: a time from the future counts as old only if no known clock, the meta leader's among
 //! them, has shown it since the start.
 
-use crate::meta::nodes::Nodes;
+use crate::meta::nodes::{MAX_STATSZ_DELAY, Nodes};
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use jetstream::util::time::Timestamp;
-
-/// How long statistics may be on their way. Their server's clock seems behind by that much.
-const MAX_DELAY: Time = Time::from_secs(30);
 
 /// This server's start, on its own clock and on those of the others.
 pub(crate) struct StartTime<'a> {
@@ -49,7 +46,7 @@ impl StartTime<'_> {
 
     /// The latest time that a clock may show now, which showed `origin` at the start.
     fn latest(&self, origin: Timestamp) -> Timestamp {
-        origin.saturating_add(self.uptime + MAX_DELAY)
+        origin.saturating_add(self.uptime + MAX_STATSZ_DELAY)
     }
 }
 
