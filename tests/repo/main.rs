@@ -6,6 +6,7 @@ mod layers;
 mod packaging;
 mod parity;
 mod structure;
+mod sweep;
 
 use std::fs;
 use std::path::{Path, PathBuf};
