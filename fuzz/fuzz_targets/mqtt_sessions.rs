@@ -228,6 +228,9 @@ fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
                     assert!(ids.insert(id, source).is_none(), "an id that is in use");
                     open.push(id);
                 }
+                Offer::Wait if source.consumer == 2 => {
+                    deliveries.wait_shared(source, b"$JS.ACK.x", waiting);
+                }
                 Offer::Wait => _ = deliveries.wait(source, b"$JS.ACK.x", waiting),
                 Offer::Known => {}
             },

@@ -39,7 +39,7 @@ use encoding::stage_message;
 use eventloop::Stager;
 use links::{ForwardedTraffic, LinkTargets, add_expected_link, add_link, target};
 use parser::encode::decimal;
-use queues::QueueLookups;
+use queues::{QueueLookups, device_with_room};
 use std::sync::Arc;
 
 /// Payloads above this are staged as slices of the read block instead of being copied.
@@ -710,6 +710,7 @@ impl Fanout {
         }
 
         let seed = self.random;
+        let mut has_searched = false;
         let deliver = |sub: &'m Arc<Subscription>| match &sub.to {
             _ if refused.is_some_and(|refused| Arc::ptr_eq(refused, sub)) => false,
             Destination::Client(client) => {
@@ -719,6 +720,13 @@ impl Fanout {
                 self.serve_internal(stager, endpoint, sub, origin, message, &mut *share)
             }
             Destination::Mqtt(receiver) => {
+                if receiver.is_full()
+                    && !std::mem::replace(&mut has_searched, true)
+                    && let Some((other, device)) = device_with_room(members, start)
+                    && self.serve_mqtt(stager, account, other, device, origin, message, &mut *share)
+                {
+                    return true;
+                }
                 self.serve_mqtt(stager, account, sub, &**receiver, origin, message, &mut *share)
             }
             Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {

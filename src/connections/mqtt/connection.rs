@@ -12,6 +12,7 @@ use super::record::is_shared_ack;
 use super::service::{MqttService, Names};
 use super::session::Session;
 use super::sessions::{self, Command, Leave, Outcome, Work};
+use super::shared_queue::check_interval_ms;
 use super::subscribe::Subscribing;
 use super::trace;
 use crate::base::closed::ClosedState;
@@ -34,6 +35,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Timer kinds, in addition to those of [`Client`].
+const TIMER_SHARED: u8 = 19;
 const TIMER_KEEP_ALIVE: u8 = 20;
 const TIMER_CONFIRMATIONS: u8 = 21;
 pub(super) const TIMER_RETAINED: u8 = 22;
@@ -63,6 +65,8 @@ const IDENTIFIER_REJECTED: u8 = 2;
 pub enum Event {
     /// The result of the connection's command to the session engine.
     Outcome(Outcome),
+    /// A message of a shared subscription waits for room in the window.
+    SharedQueued,
     /// A PUBREL waits for the confirmation of an acknowledgement on this subject, if there is one.
     PubrelQueued(PacketId, Option<Box<[u8]>>),
     /// JetStream has confirmed an acknowledgement that a PUBREL waited for.
@@ -561,6 +565,7 @@ impl Connection {
         self.target.refresh_mappings(&self.client);
         match event {
             Event::Outcome(outcome) => self.outcome(io, outcome),
+            Event::SharedQueued => self.arm_shared_timer(io),
             Event::PubrelQueued(id, ack) => self.send_pubrels(context, io, ack.map(|it| (id, it))),
             Event::AckConfirmed => self.send_pubrels(context, io, None),
             Event::StoreIds => self.store_ids(context, io),
@@ -706,6 +711,7 @@ impl Connection {
     /// Handles an expired timer.
     pub fn timer(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>, kind: u8) {
         match kind {
+            TIMER_SHARED => self.shared_timer(context, io),
             TIMER_KEEP_ALIVE => self.keep_alive_timer(io),
             TIMER_CONFIRMATIONS => self.confirmations_timer(io),
             TIMER_RETAINED => self.more_retained(io),
@@ -715,6 +721,27 @@ impl Connection {
             TIMER_UNCLAIMED => self.check_unclaimed(),
             TIMER_TAKEOVER => self.takeover_timer(io),
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
+        }
+    }
+
+    fn arm_shared_timer(&self, io: &mut Io<'_>) {
+        io.arm(TIMER_SHARED, check_interval_ms(self.service.ack_wait_ms()));
+    }
+
+    /// Returns messages that have waited too long for the window to their groups.
+    fn shared_timer(&self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
+        let Some(session) = &self.session else { return };
+        let ack_wait_ms = self.service.ack_wait_ms();
+        let mut deliveries = session.deliveries();
+        let returned = deliveries.shared.check(ack_wait_ms);
+        let is_check_due = deliveries.shared.take_due_check();
+        drop(deliveries);
+
+        for ack in returned {
+            super::publish::send(context, io, self.client.account(), &ack, b"", b"", b"-NAK");
+        }
+        if is_check_due {
+            self.arm_shared_timer(io);
         }
     }
 

@@ -20,6 +20,7 @@ use super::owed_pubacks::OwedPubacks;
 use super::packet_ids::PacketIds;
 use super::pending_retained::{MessageId, Tracker};
 use super::pubrel_queue::PubrelQueue;
+use super::shared_queue::SharedQueue;
 use parser::mqtt::{PacketId, QoS};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -210,6 +211,7 @@ pub struct Deliveries {
     /// The ack subjects of messages that expired while they waited.
     expired: Vec<Box<[u8]>>,
     waiting_bytes: QueuedBytes,
+    pub(super) shared: SharedQueue,
     /// The most unacknowledged packets that the client accepts.
     limit: usize,
     /// MQTT 5 rules: a packet counts until its final acknowledgement, and is sent only once per
@@ -233,7 +235,8 @@ impl Deliveries {
     #[must_use]
     pub fn within(self, account: AccountQueues) -> Deliveries {
         let deferred = Deferred::within(account.clone());
-        Deliveries { waiting_bytes: QueuedBytes::within(account), deferred, ..self }
+        let shared = SharedQueue::within(account.clone());
+        Deliveries { waiting_bytes: QueuedBytes::within(account), deferred, shared, ..self }
     }
 
     /// Sets whether the session outlasts the connection, so that ids with QoS 2 must be stored.
@@ -263,6 +266,11 @@ impl Deliveries {
         open >= self.limit
             || (self.is_resumable && self.releasing.len() >= MAX_RELEASING)
             || self.deferred.is_full()
+    }
+
+    /// Whether the window has room that no queued packet waits for.
+    pub(super) fn has_room(&self) -> bool {
+        !self.is_full() && self.waiting.is_empty() && self.shared.is_empty()
     }
 
     /// Whether consumers should keep their messages until the held ids are stored.
@@ -374,7 +382,7 @@ impl Deliveries {
             }
         }
 
-        if self.is_full() || !self.waiting.is_empty() || self.catching_up || self.must_defer(qos) {
+        if !self.has_room() || self.catching_up || self.must_defer(qos) {
             return Offer::Wait;
         }
         match self.id_for(Some(source)) {
@@ -420,6 +428,11 @@ impl Deliveries {
         self.check_invariants();
     }
 
+    /// The id for a message that has to wait only for the held ids to be stored.
+    fn id_to_defer(&self, source: DeliveryId, qos: QoS) -> Option<PacketId> {
+        if self.must_defer(qos) && self.has_room() { self.id_for(Some(source)) } else { None }
+    }
+
     /// Queues a packet after [`Offer::Wait`]. No acknowledgement may come between the two calls: it
     /// could be the last. Returns its id if it waits only for the held ids to be stored.
     pub fn wait(
@@ -428,17 +441,28 @@ impl Deliveries {
         ack: &[u8],
         waiting: QueuedPublish,
     ) -> Option<PacketId> {
-        if self.must_defer(waiting.qos)
-            && self.waiting.is_empty()
-            && !self.is_full()
-            && let Some(id) = self.id_for(Some(source))
-        {
+        if let Some(id) = self.id_to_defer(source, waiting.qos) {
             self.defer(id, Some(source), ack.into(), waiting);
             return Some(id);
         }
         if self.has_room_for(&waiting) && self.waiting_acks.insert(source, ack.into()).is_none() {
             self.push(Some(source), waiting);
         }
+        None
+    }
+
+    /// Like [`Deliveries::wait`], for a message of a shared subscription.
+    pub fn wait_shared(
+        &mut self,
+        source: DeliveryId,
+        ack: &[u8],
+        waiting: QueuedPublish,
+    ) -> Option<PacketId> {
+        if let Some(id) = self.id_to_defer(source, waiting.qos) {
+            self.defer(id, Some(source), ack.into(), waiting);
+            return Some(id);
+        }
+        self.shared.push(source, ack, waiting);
         None
     }
 
@@ -552,8 +576,7 @@ impl Deliveries {
         }
 
         while !self.is_full()
-            && let Some((source, next)) = self.waiting.front()
-            && let Some(id) = self.id_for(next.message(*source))
+            && let Some(id) = self.prepare_next()
             && let Some((source, waiting)) = self.waiting.pop_front()
         {
             self.waiting_bytes.set(self.waiting_bytes.own - waiting.bytes());
@@ -586,6 +609,24 @@ impl Deliveries {
         }
         self.catching_up = out.len() > before;
         self.catching_up
+    }
+
+    /// Puts the packet to send next at the front of `waiting`, and returns the id for it. Both
+    /// queues are of one stream, and the older message goes first, so that neither starves.
+    fn prepare_next(&mut self) -> Option<PacketId> {
+        let own = self.waiting.front().map(|(source, _)| source.map_or(0, |it| it.sequence));
+        let shared = self.shared.oldest().filter(|it| own.is_none_or(|own| it.sequence < own));
+        let Some(source) = shared else {
+            let (source, next) = self.waiting.front()?;
+            return self.id_for(next.message(*source));
+        };
+
+        let id = self.id_for(Some(source))?;
+        let (ack, packet) = self.shared.remove(source)?;
+        self.waiting_acks.insert(source, ack);
+        self.waiting_bytes.set(self.waiting_bytes.own + packet.bytes());
+        self.waiting.push_front((Some(source), packet));
+        Some(id)
     }
 
     /// Removes a packet from `sent`. The caller must free its id, or begin to release it.
@@ -726,7 +767,7 @@ impl Deliveries {
     }
 
     /// Resets the state after a disconnect. Returns the ack subjects of everything to redeliver:
-    /// PUBREL packets first, then messages in stream order.
+    /// PUBREL packets first, then the messages of each consumer in stream order.
     pub fn give_back(&mut self) -> Vec<Box<[u8]>> {
         let sent = std::mem::take(&mut self.sent)
             .into_values()
@@ -740,7 +781,8 @@ impl Deliveries {
         let released =
             std::mem::take(&mut self.releasing).into_values().map(|releasing| releasing.ack);
         let released = released.filter(|ack| !ack.is_empty());
-        let all = released.chain(open.into_iter().map(|(_, ack)| ack)).collect();
+        let open = open.into_iter().map(|(_, ack)| ack);
+        let all = released.chain(open).chain(self.shared.give_back()).collect();
 
         let empty = Deliveries { limit: self.limit, strict: self.strict, ..Deliveries::default() };
         *self = empty.resumable(self.is_resumable).within(self.waiting_bytes.account.clone());

@@ -7,6 +7,7 @@
 //! * [`session`] and the [`deliveries`] engine: packets that a client has not acknowledged yet;
 //! * [`held_ids`]: the packet ids that outlast a connection; [`id_storage`] stores them, while
 //!   their packets are [`deferred`];
+//! * [`shared_queue`]: messages of shared subscriptions, which a busy member returns to its group;
 //! * [`pending_retained`]: retained messages that a resumed session must get again;
 //! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the Go server;
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
@@ -40,6 +41,7 @@ mod retained_writes;
 pub(crate) mod service;
 pub(crate) mod session;
 pub mod sessions;
+mod shared_queue;
 mod source;
 pub(crate) mod sparkplug;
 mod subscribe;

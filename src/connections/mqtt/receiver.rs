@@ -279,6 +279,10 @@ impl MqttReceiver for Receiver {
         matches!(self, Receiver::Live(..))
     }
 
+    fn is_full(&self) -> bool {
+        matches!(self, Receiver::Consumer(session, ..) if session.is_full())
+    }
+
     fn is_backed_up(&self) -> bool {
         let Receiver::Consumer(session, filter, _) = self else { return false };
         session.client.egress.pending_bytes() > MAX_UNWRITTEN_BYTES
@@ -643,12 +647,19 @@ impl Consumed<'_> {
                     acknowledge(fanout, stager, account, message.reply);
                     return true;
                 };
-                packet.id = deliveries.wait(source, message.reply, waiting);
+                packet.id = match group {
+                    Some(_) => deliveries.wait_shared(source, message.reply, waiting),
+                    None => deliveries.wait(source, message.reply, waiting),
+                };
+                let is_check_due = deliveries.shared.take_due_check();
                 let is_write_due = deliveries.take_due_write();
                 drop(deliveries);
                 if packet.id.is_some() {
                     client.egress.count_delivered(1, payload.len() as i64, stager.wall_nanos);
                     count_delivered(client, fanout, &packet, payload);
+                }
+                if is_check_due {
+                    notify(session, Event::SharedQueued);
                 }
                 if is_write_due {
                     notify(session, Event::StoreIds);

@@ -199,6 +199,11 @@ impl MqttService {
         self.consumers.lock().max_ack_pending
     }
 
+    /// The `ack_wait` of new consumers.
+    pub(super) fn ack_wait_ms(&self) -> u64 {
+        self.consumers.lock().ack_wait.unsigned_abs() / 1_000_000
+    }
+
     /// Queues a connection's command for the thread. Returns `false` if the thread has stopped.
     pub(crate) fn command(&self, account: &Arc<Account>, command: Command) -> bool {
         self.mail.send(Task::Command(account.clone(), command)).is_ok()

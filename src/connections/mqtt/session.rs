@@ -106,6 +106,11 @@ impl Session {
         self.is_resumable && self.deliveries.lock().as_ref().is_some_and(|it| it.is_backed_up())
     }
 
+    /// Whether a message would have to wait for room in the window.
+    pub(crate) fn is_full(&self) -> bool {
+        self.deliveries.lock().as_ref().is_some_and(|it| !it.has_room())
+    }
+
     /// Whether a retained message is queued.
     pub(crate) fn has_waiting_retained(&self) -> bool {
         self.deliveries.lock().as_ref().is_some_and(|it| it.has_waiting_retained())

@@ -586,7 +586,12 @@ impl Connection {
             if let Some(Receiver::Consumer(session, of, consumer)) = Receiver::of(&sub)
                 && filters.contains(&Arc::as_ptr(of))
             {
-                session.deliveries().abandon(consumer.hash);
+                if sub.queue().is_some() {
+                    // The group's consumer stays, and awaits the PUBACKs of what the client has.
+                    session.deliveries().shared.leave(consumer.hash);
+                } else {
+                    session.deliveries().abandon(consumer.hash);
+                }
                 self.client.end_subscription(&sub);
             }
         }

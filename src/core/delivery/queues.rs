@@ -6,6 +6,7 @@
 use super::Message;
 use super::links::{shadow_of, target};
 use crate::core::peers::Link;
+use crate::core::peers::mqtt::MqttReceiver;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Subscription as _, steps};
 use cluster::links::forwarding::Target;
@@ -17,6 +18,8 @@ use std::sync::Arc;
 
 /// Up to this many chosen groups are searched without an index.
 const MAX_SEARCHED_NAMES: usize = 32;
+/// So many slots of a group are searched for an MQTT client with room. Each takes a lock.
+const MAX_SEARCHED_DEVICES: usize = 128;
 /// A check of a link's permissions that takes more [`steps`] is not repeated for the same message.
 /// Remembering a cheaper one would cost more than it saves.
 const MAX_REPEATED_STEPS: usize = 32;
@@ -116,6 +119,24 @@ impl<'a> QueueLookups<'a> {
         };
         *members.entry(std::ptr::from_ref(member).addr()).or_insert_with(|| groups.contains(queue))
     }
+}
+
+/// Finds an MQTT client of this server that has room in its window, from the slot `start` on.
+pub(super) fn device_with_room(
+    members: &[Arc<Subscription>],
+    start: usize,
+) -> Option<(&Arc<Subscription>, &dyn MqttReceiver)> {
+    let (before, after) = members.split_at_checked(start)?;
+    for member in after.iter().chain(before).take(MAX_SEARCHED_DEVICES) {
+        steps::add(1);
+        if let Destination::Mqtt(receiver) = &member.to
+            && !receiver.is_live()
+            && !receiver.is_full()
+        {
+            return Some((member, &**receiver));
+        }
+    }
+    None
 }
 
 fn link_id(subscription: &Subscription) -> Option<u64> {

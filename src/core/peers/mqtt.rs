@@ -22,6 +22,9 @@ pub trait MqttReceiver: Any + Send + Sync {
     /// Whether the subscription's consumer must wait for the device to read.
     fn is_backed_up(&self) -> bool;
 
+    /// Whether a message would have to wait until the device acknowledges another.
+    fn is_full(&self) -> bool;
+
     /// Delivers a message. Returns whether it was taken.
     #[expect(clippy::too_many_arguments)] // Those of all destinations.
     fn serve(

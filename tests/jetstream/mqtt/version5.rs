@@ -3,6 +3,9 @@
 use super::start;
 use support::mqtt_wire::{Device, Hello, packet, text};
 
+/// A Receive Maximum of 1.
+const RECEIVE_ONE: [u8; 3] = [0x21, 0, 1];
+
 /// Session expiry interval.
 fn expiry(seconds: u32) -> Vec<u8> {
     [&[0x11][..], &seconds.to_be_bytes()].concat()
@@ -161,6 +164,51 @@ fn a_group_gets_qos_1_at_most_and_a_refused_message_goes_to_nobody_else() {
     assert_eq!(other.subscribe(&[("$share/workers/jobs", 1)]), [1]);
     assert_eq!(other.receive().payload, "unanswered");
     other.expect_nothing();
+}
+
+/// A member with a full window kept its share of the messages until `ack_wait`, and with them the
+/// group's whole `max_ack_pending`.
+#[test]
+fn a_busy_member_leaves_the_messages_to_the_others() {
+    let server = start("ack_wait: \"1h\"\nmax_ack_pending: 4", "");
+    let mut busy = Device::connect(&server, &Hello::v5("busy", &RECEIVE_ONE));
+    busy.subscribe(&[("$share/workers/jobs", 1)]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    (0..30).for_each(|n| publisher.publish("jobs", 1, false, &n.to_string()));
+    let first = busy.message();
+
+    let mut free = Device::connect(&server, &Hello::v5("free", &[]));
+    free.subscribe(&[("$share/workers/jobs", 1)]);
+    let mut got: Vec<u32> = (1..30).map(|_| free.receive().payload.parse().unwrap()).collect();
+    got.sort_unstable();
+    assert_eq!(got, (1..30).collect::<Vec<u32>>());
+    busy.acknowledge(&first);
+    busy.expect_nothing();
+}
+
+/// The PUBACK behind an UNSUBSCRIBE was ignored, and what was queued waited for `ack_wait`.
+#[test]
+fn a_member_that_unsubscribes_finishes_its_message_and_returns_the_rest() {
+    let server = start("ack_wait: \"1h\"\nmax_ack_pending: 2", "");
+    let mut leaving = Device::connect(&server, &Hello::v5("leaving", &RECEIVE_ONE));
+    leaving.subscribe(&[("$share/workers/jobs", 1)]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    (0..3).for_each(|n| publisher.publish("jobs", 1, false, &n.to_string()));
+    let first = leaving.message();
+    let mut staying = Device::connect(&server, &Hello::v5("staying", &[]));
+    staying.subscribe(&[("$share/workers/jobs", 1)]);
+    // It has joined the group by the time that this PINGREQ is answered.
+    let mut got = staying.drain();
+
+    leaving.unsubscribe(&["$share/workers/jobs"]);
+    leaving.acknowledge(&first);
+    while got.len() < 2 {
+        got.push(staying.packet().unwrap());
+    }
+    let mut payloads: Vec<u8> = got.iter().map(|(_, body)| *body.last().unwrap()).collect();
+    payloads.sort_unstable();
+    assert_eq!(payloads, b"12");
+    leaving.expect_nothing();
 }
 
 #[test]
