@@ -219,6 +219,7 @@ fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
             expires_at: None,
             expiry_at: None,
             retained: None,
+            grant: None,
         };
         match u.int_in_range(0..=8)? {
             0..=2 => match deliveries.offer(source, qos, 1, b"$JS.ACK.x") {

@@ -85,9 +85,20 @@ impl Client {
     /// Whether the client's user may publish a message: its subject, reply subject and content.
     #[inline]
     pub(crate) fn may_send(&mut self, message: Published<'_>) -> bool {
-        self.may_publish(message.subject)
-            && !self.is_reserved_reply(message.reply)
-            && self.check_request(message).is_ok()
+        self.may_publish(message.subject) && self.may_send_content(message)
+    }
+
+    /// Like [`Client::may_send`], for a message whose subject has been allowed already.
+    #[inline]
+    pub(crate) fn may_send_content(&mut self, message: Published<'_>) -> bool {
+        !self.is_reserved_reply(message.reply) && self.check_request(message).is_ok()
+    }
+
+    /// Whether only `allow_responses` can let the client's user publish to `subject`.
+    pub(crate) fn needs_grant(&self, subject: &[u8]) -> bool {
+        self.permissions.as_ref().is_some_and(|check| {
+            check.permissions.responses().is_some() && !check.permissions.may_publish(subject)
+        })
     }
 
     /// Whether the client's user may publish to `subject`. Logs a violation if not.

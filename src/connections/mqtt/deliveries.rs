@@ -107,11 +107,13 @@ pub struct QueuedPublish {
     pub expiry_at: Option<usize>,
     /// For a retained message of a session that can be resumed: which one it is.
     pub retained: Option<MessageId>,
+    /// The subject that `allow_responses` lets the client publish to once the packet is sent.
+    pub grant: Option<Box<[u8]>>,
 }
 
 impl QueuedPublish {
     pub(super) fn bytes(&self) -> usize {
-        self.packet.len() + WAITING_OVERHEAD_BYTES
+        self.packet.len() + self.grant.as_ref().map_or(0, |it| it.len()) + WAITING_OVERHEAD_BYTES
     }
 
     /// The message in a packet from this source; `None` for a retained one without a snapshot.
@@ -119,8 +121,9 @@ impl QueuedPublish {
         source.or(self.retained.map(DeliveryId::of_retained))
     }
 
-    /// Appends the packet with its id, and with what is left of its expiry interval.
-    fn put(mut self, id: PacketId, now: u64, out: &mut Vec<u8>) {
+    /// Appends the packet with its id, and with what is left of its expiry interval. Returns its
+    /// grant.
+    fn put(mut self, id: PacketId, now: u64, out: &mut Vec<u8>) -> Option<Box<[u8]>> {
         let mut set = |at: usize, bytes: &[u8]| {
             if let Some(place) = self.packet.get_mut(at..at + bytes.len()) {
                 place.copy_from_slice(bytes);
@@ -131,6 +134,7 @@ impl QueuedPublish {
             set(at, &seconds_left(expires_at, now).to_be_bytes());
         }
         out.extend_from_slice(&self.packet);
+        self.grant
     }
 }
 
@@ -210,6 +214,8 @@ pub struct Deliveries {
     waiting_acks: BTreeMap<DeliveryId, Box<[u8]>>,
     /// The ack subjects of messages that expired while they waited.
     expired: Vec<Box<[u8]>>,
+    /// The grants of the packets that have just left the queues.
+    grants: Vec<Box<[u8]>>,
     waiting_bytes: QueuedBytes,
     pub(super) shared: SharedQueue,
     /// The most unacknowledged packets that the client accepts.
@@ -563,6 +569,11 @@ impl Deliveries {
         std::mem::take(&mut self.expired)
     }
 
+    /// Returns the [grants](QueuedPublish::grant) of what [`Deliveries::take_waiting`] has appended.
+    pub(super) fn take_grants(&mut self) -> Vec<Box<[u8]>> {
+        std::mem::take(&mut self.grants)
+    }
+
     /// Appends the queued packets that can now be sent. Hand them over and call again until it
     /// returns `false`; until then, new messages queue behind them. `now` is in milliseconds since
     /// the epoch.
@@ -572,7 +583,7 @@ impl Deliveries {
             if let Some(sent) = self.sent.get_mut(&id) {
                 sent.is_deferred = false;
             }
-            packet.put(id, now, out);
+            self.grants.extend(packet.put(id, now, out));
         }
 
         while !self.is_full()
@@ -599,7 +610,7 @@ impl Deliveries {
             if self.must_defer(waiting.qos) {
                 self.defer(id, source, ack.unwrap_or_default(), waiting);
             } else {
-                waiting.put(id, now, out);
+                self.grants.extend(waiting.put(id, now, out));
                 self.send(id, source, ack.unwrap_or_default());
             }
         }
@@ -835,6 +846,7 @@ mod tests {
             expires_at: None,
             expiry_at: None,
             retained: None,
+            grant: None,
         }
     }
 

@@ -147,7 +147,15 @@ impl World {
         let Message { name, qos, .. } = self.messages[at];
         let retained = self.is_retained(at).then_some((name.consumer, name.sequence));
         let packet = vec![0, 0, at as u8];
-        QueuedPublish { packet, id_at: 0, qos, expires_at: None, expiry_at: None, retained }
+        QueuedPublish {
+            packet,
+            id_at: 0,
+            qos,
+            expires_at: None,
+            expiry_at: None,
+            retained,
+            grant: None,
+        }
     }
 
     fn deliver(&mut self, at: usize) {

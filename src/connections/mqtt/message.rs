@@ -7,6 +7,7 @@
 //! Nmqtt-Mapped:<subject> CR LF        there too, if a mapping has led to that subject
 //! Nmqtt-Domain:<domain> CR LF         there too, if the session is stored in a JetStream domain
 //! <properties of MQTT 5> CR LF
+//! Nmqtt-Imported: 1 CR LF             in the stored copy of a request from another account
 //! CR LF
 //! ```
 //!

@@ -38,6 +38,7 @@ use parser::mqtt::{
     decode, encode, packet_type,
 };
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Instant;
@@ -89,6 +90,7 @@ impl Untouched for Staged {
     fn untouched() -> &'static Staged {
         static NONE: Staged = Staged {
             is_used: false,
+            responses: BTreeMap::new(),
             pubrels: Vec::new(),
             released: Vec::new(),
             received: Vec::new(),
@@ -190,6 +192,9 @@ impl LastTopic {
 pub(super) struct Staged {
     /// This connection may have staged messages that are not yet released.
     pub is_used: bool,
+    /// The staged messages that have used a grant of `allow_responses`, with the hashes of their
+    /// subjects: an earlier message may be staged under the same id.
+    responses: BTreeMap<PacketId, u64>,
     /// The packet id of each PUBREL that awaits its PUBCOMP, repetitions included.
     pubrels: Vec<PacketId>,
     /// Released messages that are being stored: packet id, and sequence of the staged copy.
@@ -431,7 +436,14 @@ impl Connection {
         let subject = &self.target.subject;
         let header = message.get(..header_len).unwrap_or_default();
         let checked = read_permissions::Published { subject, reply, header, body: payload };
-        if !in_turn(io, || self.client.may_send(checked)) {
+        let granted =
+            id.filter(|_| what == RELEASED_STORED).and_then(|id| self.staged.responses.remove(&id));
+        let is_allowed = if granted.is_some_and(|hash| hash == self.subject_hash()) {
+            in_turn(io, || self.client.may_send_content(checked))
+        } else {
+            in_turn(io, || self.client.may_send(checked))
+        };
+        if !is_allowed {
             return false;
         }
 
@@ -628,6 +640,11 @@ impl Connection {
         self.peer.as_ref().map_or("", |peer| &peer.names.domain)
     }
 
+    /// A hash of the target's subject, with keys that the client does not know.
+    fn subject_hash(&self) -> u64 {
+        self.client.account().sublist().subject_hash(&self.target.subject).bits()
+    }
+
     fn staging_subject(&self, id: PacketId) -> String {
         let client_id = self.peer.as_ref().map_or("", |peer| &peer.client_id);
         format!("{}{id}", staging_prefix(client_id))
@@ -669,6 +686,10 @@ impl Connection {
             return self.acknowledge(io, packet_type::PUBREC, id, reason);
         }
 
+        if in_turn(io, || self.client.needs_grant(subject)) {
+            let hash = self.subject_hash();
+            self.staged.responses.insert(id, hash);
+        }
         self.staged.is_used = true;
         let subject = self.staging_subject(id);
         let reply = self.reply(io, STAGED, id.get());
@@ -859,7 +880,11 @@ impl Connection {
             let mut deliveries = session.deliveries();
             let has_sent = deliveries.take_waiting(io.reply(), now);
             let is_write_due = deliveries.take_due_write();
+            let grants = deliveries.take_grants();
             drop(deliveries);
+            for reply in grants {
+                session.client.delivered_response_topic(&reply);
+            }
             if is_write_due {
                 // After this turn, so that one write serves all acknowledgements of a read.
                 notify(&session, Event::StoreIds);

@@ -18,7 +18,7 @@ use crate::connections::worker;
 use crate::core::account::Account;
 use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
 use crate::core::peers::ClientShared;
-use crate::core::peers::mqtt::MqttReceiver;
+use crate::core::peers::mqtt::{IMPORTED, MqttReceiver};
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use parser::mqtt::topic::{from_subject, to_subject};
 use parser::mqtt::{PacketId, Property, QoS, Version, packet_type};
 use smallvec::SmallVec;
 use std::any::Any;
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -213,7 +214,15 @@ impl Outgoing<'_> {
             packet.get(id_at + 2..).filter(|it| self.expiry.is_some() && !it.is_empty());
         let expiry_at = properties.map(|properties| id_at + 2 + length_bytes(properties) + 1);
         packet.extend_from_slice(payload);
-        Some(QueuedPublish { packet, id_at, qos: self.qos, expires_at, expiry_at, retained: None })
+        Some(QueuedPublish {
+            packet,
+            id_at,
+            qos: self.qos,
+            expires_at,
+            expiry_at,
+            retained: None,
+            grant: None,
+        })
     }
 
     fn put_properties(&self, out: &mut Vec<u8>) {
@@ -222,12 +231,7 @@ impl Outgoing<'_> {
             own.push(Property::SubscriptionIdentifier(self.identifier));
         }
         let reply = std::str::from_utf8(self.reply).ok().filter(|reply| !reply.is_empty());
-        let topic = reply.map(from_subject).or_else(|| {
-            // Any publisher can write this header, past the check of its reply subject.
-            message::response_topic(self.header).filter(|topic| {
-                to_subject(topic).is_ok_and(|it| Sender::Client.may_use_reply(it.as_bytes()))
-            })
-        });
+        let topic = reply.map(from_subject).or_else(|| checked_response_topic(self.header));
         own.extend(topic.as_deref().map(Property::ResponseTopic));
         if message::is_plain(self.header) {
             return put_properties(out, &own);
@@ -247,6 +251,25 @@ impl Outgoing<'_> {
         encode::put_variable(out, all.len());
         out.append(&mut all);
     }
+}
+
+/// The Response Topic in a header, unless it is reserved. Any publisher can write the header, past
+/// the check of its reply subject.
+fn checked_response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
+    message::response_topic(header).filter(|topic| {
+        to_subject(topic).is_ok_and(|it| Sender::Client.may_use_reply(it.as_bytes()))
+    })
+}
+
+/// The subject that `allow_responses` lets the receiver of a stored message publish to. The
+/// importer of a service must not choose one in the exporter's account.
+fn stored_grant(session: &Session, header: &[u8]) -> Option<Box<[u8]>> {
+    if !session.tracks_replies() || parser::headers::get(header, IMPORTED).is_some() {
+        return None;
+    }
+    let topic = checked_response_topic(header)?;
+    let subject = to_subject(&topic).ok()?;
+    Some(subject.as_bytes().into())
 }
 
 /// Returns the size of the variable-length integer at the start of `bytes`.
@@ -441,6 +464,9 @@ fn live(
         expiry: message::expires_at(header, 0).map(|at| message::seconds_left(at, 0)),
     };
 
+    if !message.reply.is_empty() && session.tracks_replies() {
+        client.delivered_response_topic(message.reply);
+    }
     if filter.is_new.load(Ordering::Acquire)
         && session.held(retained.then_some(message.shown_as()), |out| {
             if packet.put(session, out, payload.len()).is_some() {
@@ -636,6 +662,7 @@ impl Consumed<'_> {
             expiry,
         };
 
+        let grant = stored_grant(session, header);
         let mut deliveries = session.deliveries();
         packet.qos = deliveries.qos_for(source, qos);
         match deliveries.offer(source, packet.qos, info.deliveries, message.reply) {
@@ -647,6 +674,7 @@ impl Consumed<'_> {
                     acknowledge(fanout, stager, account, message.reply);
                     return true;
                 };
+                let waiting = QueuedPublish { grant, ..waiting };
                 packet.id = match group {
                     Some(_) => deliveries.wait_shared(source, message.reply, waiting),
                     None => deliveries.wait(source, message.reply, waiting),
@@ -668,6 +696,9 @@ impl Consumed<'_> {
             }
             Offer::Send(id) => {
                 drop(deliveries);
+                if let Some(reply) = grant {
+                    client.delivered_response_topic(&reply);
+                }
                 packet.id = Some(id);
                 let mut share = || share().slice(message.header_len..message.len());
                 if !write(session, fanout, stager, &packet, payload, &mut share) {

@@ -96,6 +96,12 @@ impl Session {
         })
     }
 
+    /// Whether the client sees Response Topics, and its user has `allow_responses`.
+    #[inline]
+    pub(super) fn tracks_replies(&self) -> bool {
+        self.version == Version::V5 && self.client.traits().tracks_replies()
+    }
+
     /// Whether a packet that needs an acknowledgement was ever sent.
     pub(crate) fn has_deliveries(&self) -> bool {
         self.deliveries.lock().is_some()

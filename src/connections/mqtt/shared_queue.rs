@@ -139,6 +139,7 @@ mod tests {
             expires_at: None,
             expiry_at: None,
             retained: None,
+            grant: None,
         }
     }
 

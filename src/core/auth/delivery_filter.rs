@@ -25,6 +25,7 @@ const MAX_REPLY_BYTES: usize = 16 * 1024 * 1024;
 /// A reply subject that may be published to.
 struct AllowedReply {
     since: Instant,
+    /// Negative while responses to earlier requests are left.
     uses: i64,
 }
 
@@ -127,6 +128,20 @@ impl DeliveryFilter {
         }
     }
 
+    /// Like [`DeliveryFilter::delivered`], but adds to a grant that is still good. An MQTT client
+    /// names one Response Topic in all its requests.
+    pub fn delivered_response_topic(&mut self, reply: &[u8], now: Instant) {
+        if let Some(limits) = self.permissions.responses()
+            && let Some(grant) = self.replies.get_mut(reply)
+            && limits.expires.is_none_or(|ttl| now.duration_since(grant.since) <= ttl)
+        {
+            grant.since = now;
+            grant.uses = grant.uses.min(limits.max_messages).saturating_sub(limits.max_messages);
+        } else {
+            self.delivered(reply, now);
+        }
+    }
+
     /// Whether the connection may publish to that subject because it is a reply; uses the grant.
     pub fn takes_reply(&mut self, subject: &[u8], now: Instant) -> bool {
         let Some(limits) = self.permissions.responses() else { return false };
@@ -216,6 +231,18 @@ mod tests {
         assert!(!s.takes_reply(b"inbox", now), "the second delivery used the only answer");
         s.delivered(b"inbox", now);
         assert!(s.takes_reply(b"inbox", now));
+    }
+
+    #[test]
+    fn requests_with_one_response_topic_add_up_until_they_expire() {
+        let start = Instant::now();
+        for (seconds, allowed) in [(10, 4), (11, 2)] {
+            let now = start + Duration::from_secs(seconds);
+            let mut s = delivery_filter(responses(2, Some(10)), &[], &[]);
+            s.delivered_response_topic(b"inbox", start);
+            s.delivered_response_topic(b"inbox", now);
+            assert_eq!((0..9).filter(|_| s.takes_reply(b"inbox", now)).count(), allowed);
+        }
     }
 
     #[test]

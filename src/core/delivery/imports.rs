@@ -12,7 +12,7 @@ use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImp
 use crate::core::latency::{MissingReply, Tracked, sampling};
 use crate::core::message_trace::{DESTINATION, DISABLED, Tracer};
 use crate::core::peers::ClientInfo;
-use crate::core::peers::mqtt::{MESSAGES_PREFIX, published};
+use crate::core::peers::mqtt::{IMPORTED, MESSAGES_PREFIX, published};
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Stager;
@@ -338,8 +338,15 @@ impl Fanout {
         }
         let subject = [MESSAGES_PREFIX.as_bytes(), subject].concat();
         let origin = Origin::client(0, true);
-        let message = message.as_publish().routed_to(&subject);
-        self.deliver(stager, exporter, &origin, &message, share).any
+        let stored = message.as_publish().routed_to(&subject);
+        if message.reply.is_empty() {
+            return self.deliver(stager, exporter, &origin, &stored, share).any;
+        }
+
+        let (_, rest) = message.payload_crlf.split_at(message.header_len);
+        let owned = OwnedMessage::with_rest(&headers::set(header, IMPORTED, b"1"), rest);
+        self.deliver(stager, exporter, &origin, &owned.instead_of(&stored), &mut || owned.payload())
+            .any
     }
 
     /// Decides whether to sample the request for latency tracking.

@@ -384,6 +384,14 @@ impl ClientShared {
         }
     }
 
+    /// Grants permission to respond to the subject of an MQTT packet's Response Topic.
+    #[cold]
+    pub(crate) fn delivered_response_topic(&self, reply: &[u8]) {
+        if let Some(delivery_filter) = &mut *self.delivery_filter.lock() {
+            delivery_filter.delivered_response_topic(reply, Instant::now());
+        }
+    }
+
     /// Whether the subject is one of a reply that may be published to; uses the grant.
     #[cold]
     pub fn takes_reply(&self, subject: &[u8]) -> bool {

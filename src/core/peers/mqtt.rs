@@ -58,6 +58,10 @@ pub(crate) const RELEASE_PREFIX: &str = "$MQTT.out.pubrel.";
 /// session, if that has one.
 pub(crate) const DOMAIN: &[u8] = b"Nmqtt-Domain";
 
+/// The header of a stored request that has come through a service import. Its Response Topic is
+/// that of another account.
+pub(crate) const IMPORTED: &[u8] = b"Nmqtt-Imported";
+
 /// How a client has published a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Published {

@@ -440,3 +440,57 @@ fn a_message_expires_while_it_waits_for_the_window_but_not_once_it_is_sent_with_
     other.acknowledge(&open);
     assert_eq!(other.message().payload, "lasts");
 }
+
+/// Sends a request on `svc` whose Response Topic is `back`.
+fn request(device: &mut Device, qos: u8) {
+    let properties = [vec![0x08], text("back")].concat();
+    device.send(device.publish_packet("svc", qos << 1, 999, &properties, b"request"));
+    match qos {
+        0 => device.expect_nothing(),
+        1 => _ = device.expect(0x40),
+        _ => {
+            device.expect(0x50);
+            device.send(packet(0x62, &999_u16.to_be_bytes()));
+            device.expect(0x70);
+        }
+    }
+}
+
+#[test]
+fn allow_responses_permits_one_response_to_each_request_with_any_qos() {
+    let accounts = "accounts {
+        A { jetstream: enabled, exports: [{ service: svc }], users: [{ user: all, password: p },
+            { user: svc, password: p, permissions: { allow_responses: true } }] }
+        B { jetstream: enabled, imports: [{ service: { account: A, subject: svc } }],
+            users: [{ user: other, password: p }] } }";
+    let server = start("", accounts);
+    let connect = |id, user| Device::connect(&server, &Hello::v5(id, &RECEIVE_ONE).user(user, "p"));
+    let expect_refusal = |responder: &mut Device| {
+        responder.send(responder.publish_packet("back", 2, 1, &[], b"unasked"));
+        assert_eq!(responder.expect(0x40)[2], 0x87);
+    };
+    let mut requester = connect("requester", "all");
+    requester.subscribe(&[("back", 0)]);
+    let mut importer = connect("importer", "other");
+    let mut responder = connect("responder", "svc");
+
+    for filter in ["svc", "$share/workers/svc"] {
+        assert_eq!(responder.subscribe(&[(filter, 1)]), [1]);
+        for request_qos in 0..=2 {
+            // In the group, all but the first wait for the window.
+            (0..3).for_each(|_| request(&mut requester, request_qos));
+            (0..3).for_each(|_| drop(responder.receive()));
+            for qos in 0..=2 {
+                responder.publish("back", qos, false, "response");
+                assert_eq!(requester.receive().payload, "response");
+            }
+            expect_refusal(&mut responder);
+        }
+
+        // Another account cannot open a subject of this one.
+        request(&mut importer, 2);
+        responder.receive();
+        expect_refusal(&mut responder);
+        responder.unsubscribe(&[filter]);
+    }
+}
