@@ -157,7 +157,8 @@ pub enum Served<M> {
 ///
 /// If a routed message finds that the local members have left, it is forwarded to another server,
 /// but not to one with plain subscriptions (`has_plain`): those already got it from the origin. The
-/// Go server delivers a duplicate here.
+/// Go server delivers a duplicate here. With [`Source::any_route`], this server is the origin, and
+/// one copy serves both.
 #[inline]
 pub fn serve_group<'m, M>(
     source: &Source<'_>,
@@ -211,7 +212,8 @@ pub fn serve_group<'m, M>(
     }
 
     let is_other_route = |member: &&'m M| {
-        validate_member(source, &describe(member)) == Verdict::Fallback && !has_plain(member)
+        validate_member(source, &describe(member)) == Verdict::Fallback
+            && (source.any_route || !has_plain(member))
     };
     let found = best.map(|(.., member)| member);
     let chosen = match best {
@@ -304,6 +306,19 @@ mod tests {
         }
         let spoke = to_cluster(SPOKE, b"");
         assert!(takes(&source(ROUTE, ""), &spoke, true), "an answer of a service finds its way");
+    }
+
+    /// A reply from another cluster missed a queue inbox on a server with a wildcard subscriber.
+    #[test]
+    fn a_route_that_gets_a_message_anyway_gets_it_for_its_groups_too() {
+        let members = [to_cluster(ROUTE, b"")];
+        for side in [LOCAL, ROUTE, GATEWAY, HUB] {
+            for any_route in [false, true] {
+                let from = Source { any_route, ..source(side, "") };
+                let served = serve_group(&from, &members, 0, 0, |m| *m, |_| false, |_| true);
+                assert_eq!(served != Served::Nobody, takes(&from, &members[0], false), "{from:?}");
+            }
+        }
     }
 
     #[test]
