@@ -219,6 +219,7 @@ fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
             expires_at: None,
             expiry_at: None,
             retained: None,
+            grant: None,
         };
         match u.int_in_range(0..=8)? {
             0..=2 => match deliveries.offer(source, qos, 1, b"$JS.ACK.x") {
@@ -227,6 +228,9 @@ fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
                 Offer::Send(id) => {
                     assert!(ids.insert(id, source).is_none(), "an id that is in use");
                     open.push(id);
+                }
+                Offer::Wait if source.consumer == 2 => {
+                    deliveries.wait_shared(source, b"$JS.ACK.x", waiting);
                 }
                 Offer::Wait => _ = deliveries.wait(source, b"$JS.ACK.x", waiting),
                 Offer::Known => {}
