@@ -351,6 +351,11 @@ impl Stream {
                 .any(|kind| error.is(*kind));
             if is_read && self.is_replicated() && self.guarantees.reads == ReadConsistency::Strong {
                 self.outbox.push(StreamEffect::SendAfterRead(response));
+            } else if error.is(ErrorKind::StreamStoreFailed)
+                && error == ErrorKind::StreamStoreFailed.with(StoreError::MaxMessagesPerSubject)
+            {
+                // This tells a publisher that its earlier attempt is stored, like an acknowledgement.
+                self.send_held(response);
             } else {
                 self.outbox.hold(self.last_sequence, response, OnFailure::Send);
             }

@@ -6,6 +6,7 @@
 use super::names::{IdHash, SESSIONS, SESSIONS_PREFIX};
 use data_encoding::BASE64;
 use jetstream::config::{ConsumerConfig, StreamConfig};
+use jetstream::store::error::StoreError;
 use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -19,8 +20,8 @@ pub(crate) mod code {
     pub(crate) const NO_MESSAGE: u16 = 10037;
     /// There is no message of that sequence.
     pub(crate) const SEQUENCE_NOT_FOUND: u16 = 10043;
-    /// The message could not be deleted, usually because it is already gone.
-    pub(crate) const DELETE_FAILED: u16 = 10057;
+    /// The message could not be deleted. Only the description says whether it is gone.
+    pub(super) const DELETE_FAILED: u16 = 10057;
     /// There is another stream of that name.
     pub(crate) const STREAM_NAME_IN_USE: u16 = 10058;
     /// There is no such stream.
@@ -30,8 +31,8 @@ pub(crate) mod code {
     /// The expected last sequence is wrong while a cluster is storing another message of the
     /// subject.
     pub(crate) const WRONG_LAST_SEQUENCE_PENDING: u16 = 10164;
-    /// The stream rejected a message.
-    pub(crate) const STORE_FAILED: u16 = 10077;
+    /// A limit of the stream or a failed write. Only the description says which.
+    pub(super) const STORE_FAILED: u16 = 10077;
 }
 
 /// A request to JetStream.
@@ -211,6 +212,33 @@ impl Failure {
     pub(crate) fn is(&self, code: u16) -> bool {
         matches!(self, Failure::Refused(error) if error.err_code == code)
     }
+
+    /// Whether a message was refused because the stream has one of its subject.
+    pub(crate) fn is_subject_taken(&self) -> bool {
+        self.is_caused_by(code::STORE_FAILED, &StoreError::MaxMessagesPerSubject)
+    }
+
+    /// Whether a deletion has failed because there was nothing to delete.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.is(code::STREAM_NOT_FOUND)
+            || self.is(code::CONSUMER_NOT_FOUND)
+            || self.is(code::SEQUENCE_NOT_FOUND)
+            || self.is_caused_by(code::DELETE_FAILED, &StoreError::MessageNotFound)
+            || self.is_caused_by(code::DELETE_FAILED, &StoreError::Eof)
+    }
+
+    fn is_caused_by(&self, code: u16, cause: &StoreError) -> bool {
+        let Failure::Refused(error) = self else { return false };
+        let description = cause.to_string();
+        error.err_code == code && error.description == description
+    }
+}
+
+/// Whether the response to a publish says that the message is stored. It is not parsed, because
+/// JetStream's thread asks this for every message.
+pub(crate) fn is_stored(response: &[u8]) -> bool {
+    let has = |key: &[u8]| memchr::memmem::find(response, key).is_some();
+    has(b"\"seq\":") && !has(b"\"error\":")
 }
 
 /// A stored message, as the API gives it.
@@ -340,6 +368,26 @@ mod tests {
         let refused = ApiResponse::read(json).unwrap_err();
         assert!(refused.is(code::NO_MESSAGE));
         assert_eq!(refused.to_string(), "no message found (10037)");
+    }
+
+    #[test]
+    fn a_failed_write_is_told_from_a_repetition_with_the_same_code() {
+        for (err_code, description, is_taken, is_gone) in [
+            (10077, "maximum messages per subject exceeded", true, false),
+            (10077, "maximum messages exceeded", false, false),
+            (10077, "no space left on device", false, false),
+            (10043, "sequence 2 not found", false, true),
+            (10057, "no message found", false, true),
+            (10057, "stream store EOF", false, true),
+            (10057, "no space left on device", false, false),
+        ] {
+            let failure = Failure::Refused(ApiError { err_code, description: description.into() });
+            assert_eq!(
+                (failure.is_subject_taken(), failure.is_gone()),
+                (is_taken, is_gone),
+                "{failure}"
+            );
+        }
     }
 
     #[test]

@@ -5,6 +5,9 @@
 //! in a stream until its PUBREL, then stored for subscribers, and only then removed from staging.
 //! If the server stops in between, the client resends PUBREL, and the message id prevents a second
 //! stored copy.
+//!
+//! Invariant: a packet is acknowledged only when JetStream has confirmed every write for it. After
+//! a failure the connection closes, which makes the client send the packet again.
 
 use super::api::{self, ApiResponse, code};
 use super::connection::{Connection, Event, ReactorContext, TIMER_HELD, TIMER_PUBRELS, Will};
@@ -15,8 +18,8 @@ use super::names::{
 };
 use super::pubrel_queue::CHECK_MS;
 use super::receiver::{
-    ACKED, IDS_STORED, RELEASED, RELEASED_STORED, RELEASING, RETAINED, STAGED, STORED,
-    STORED_TWICE, UNSTAGED, is_overloaded, notify,
+    ACKED, CLEARED, IDS_STORED, RELEASED, RELEASED_CLEARED, RELEASED_RETAINED, RELEASED_STORED,
+    RELEASING, RETAINED, STAGED, STORED, STORED_TWICE, UNSTAGED, notify,
 };
 use super::replies::ReplySubject;
 use super::retained::NewRetained;
@@ -552,7 +555,7 @@ impl Connection {
         self.fail(io, ClosedState::ProtocolViolation, Reason::ServerUnavailable, &text);
     }
 
-    /// Stores a retained message. Returns whether the PUBACK must also wait for this copy.
+    /// Stores a retained message. Returns whether the acknowledgement must also wait for this copy.
     fn retain(
         &mut self,
         context: &mut ReactorContext<'_>,
@@ -590,7 +593,7 @@ impl Connection {
         new.put_header(&mut header, payload.is_empty());
         let stored = format!("{RETAINED_PREFIX}{subject}");
 
-        if payload.is_empty() {
+        if payload.is_empty() && id.is_none() {
             let reply = self.peer.as_ref().map(|peer| peer.names.replies.removal());
             let reply = reply.unwrap_or_default();
             self.begin_retained_write(account, &reply);
@@ -598,16 +601,21 @@ impl Connection {
             return false;
         }
 
-        let waits = published.qos == QoS::AtLeastOnce && id.is_some();
-        let packet = id.filter(|_| waits).map_or(0, PacketId::get);
+        let what = match (published.qos, payload.is_empty()) {
+            (QoS::ExactlyOnce, false) => RELEASED_RETAINED,
+            (QoS::ExactlyOnce, true) => RELEASED_CLEARED,
+            (_, false) => RETAINED,
+            (_, true) => CLEARED,
+        };
+        let waits = id.is_some();
+        let packet = id.map_or(0, PacketId::get);
         if waits && let Some(session) = &self.session {
             session.await_both(packet);
         }
         // A will requests no response, since its connection is gone.
         let wants_reply =
             self.session.is_some() && (id.is_some() || published.qos == QoS::AtMostOnce);
-        let reply =
-            if wants_reply { self.reply(io, RETAINED, packet) } else { ReplySubject::new() };
+        let reply = if wants_reply { self.reply(io, what, packet) } else { ReplySubject::new() };
 
         self.begin_retained_write(account, &reply);
         self.request(context, io, stored.as_bytes(), &reply, &header, payload);
@@ -743,14 +751,12 @@ impl Connection {
         id: u16,
         response: &[u8],
     ) {
-        if what == RETAINED && id > 0 && is_overloaded(response) {
-            return self.cannot_store(io, "too many requests");
-        }
         let response = ApiResponse::read(response);
         if what == IDS_STORED {
             return self.ids_stored(context, io, response);
         }
-        if what == RETAINED {
+        if what == RETAINED && id == 0 {
+            // With QoS 0, the client would not send it again.
             if let Err(failure) = response {
                 let account = &self.client.account().name;
                 log_error!(
@@ -763,20 +769,27 @@ impl Connection {
 
         let Some(id) = PacketId::new(id) else { return };
         match (what, response) {
-            (RELEASED, Ok(response)) => match response.message {
-                Some(message) => self.release(context, own, io, id, &message),
-                None => self.complete(io, id, 0),
-            },
+            (RELEASED, Ok(ApiResponse { message: Some(message), .. })) => {
+                self.release(context, own, io, id, &message);
+            }
             (RELEASED, Err(failure)) if failure.is(code::NO_MESSAGE) => {
                 self.complete(io, id, Reason::PacketIdentifierNotFound as u8);
             }
-            (RELEASED_STORED, Ok(_)) => self.unstage(context, io, id),
-            (UNSTAGED, _) => self.complete(io, id, 0),
+            (RELEASED_STORED | RELEASED_RETAINED | RELEASED_CLEARED, Ok(ack))
+                if ack.seq.is_some() =>
+            {
+                if self.session.as_ref().is_some_and(|it| it.confirm_one_of_two(id.get())) {
+                    self.unstage(context, io, id);
+                }
+            }
+            // A copy that stayed would be released in place of the next message with this id.
+            (UNSTAGED, Ok(_)) => self.complete(io, id, 0),
+            (UNSTAGED, Err(failure)) if failure.is_gone() => self.complete(io, id, 0),
             // A retransmitted packet is already staged.
-            (STAGED, Err(failure)) if failure.is(code::STORE_FAILED) => {
+            (STAGED, Err(failure)) if failure.is_subject_taken() => {
                 self.acknowledge(io, packet_type::PUBREC, id, 0);
             }
-            (RELEASING, Ok(_)) => {
+            (RELEASING, Ok(response)) if response.seq.is_some() => {
                 let received = &mut self.staged.received;
                 let at = received.iter().position(|(packet, _)| *packet == id.get());
                 if let Some(at) = at {
@@ -785,7 +798,7 @@ impl Connection {
                 }
             }
             (_, Err(failure)) => self.cannot_store(io, &failure.to_string()),
-            _ => {}
+            (_, Ok(_)) => self.cannot_store(io, "invalid response"),
         }
     }
 

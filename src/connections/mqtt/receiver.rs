@@ -3,6 +3,7 @@
 //! All of this runs on the thread that delivers, which writes the packet into the client's stage: a
 //! reactor for messages with QoS 0, JetStream's thread for the others and for acknowledgements.
 
+use super::api;
 use super::connection::Event;
 use super::deliveries::{DeliveryId, Offer, QueuedPublish};
 use super::message::{self, Published};
@@ -48,12 +49,18 @@ pub(super) const STORED: u8 = b'a';
 pub(super) const STORED_TWICE: u8 = b'b';
 /// Request kind: a retained copy is stored.
 pub(super) const RETAINED: u8 = b't';
+/// Request kind: the removal marker of a QoS 1 message is stored.
+pub(super) const CLEARED: u8 = b'e';
 /// Request kind: a QoS 2 message is staged until its PUBREL.
 pub(super) const STAGED: u8 = b'r';
 /// Request kind: a staged message is loaded after its PUBREL.
 pub(super) const RELEASED: u8 = b'g';
 /// Request kind: a released message is stored for subscribers.
 pub(super) const RELEASED_STORED: u8 = b'c';
+/// Request kind: the retained copy of a released message is stored.
+pub(super) const RELEASED_RETAINED: u8 = b'u';
+/// Request kind: the removal marker of a released message is stored.
+pub(super) const RELEASED_CLEARED: u8 = b'f';
 /// Request kind: the staged copy of a released message is deleted.
 pub(super) const UNSTAGED: u8 = b'd';
 /// Request kind: a PUBREL for the client is stored until its PUBCOMP.
@@ -325,7 +332,7 @@ impl MqttReceiver for Receiver {
                 true
             }
             Receiver::Answers(replies, retained_writes) => {
-                respond(replies, retained_writes, stager, message);
+                respond(replies, retained_writes, fanout, stager, account, message);
                 true
             }
         }
@@ -677,10 +684,19 @@ fn acknowledge(fanout: &mut Fanout, stager: &mut Stager, account: &Account, repl
     fanout.deliver(stager, account, &origin, &message, &mut || Bytes::from_static(b"\r\n"));
 }
 
-/// Whether JetStream has refused a message only because too many wait, so that the client should
-/// send it again.
-pub(super) fn is_overloaded(response: &[u8]) -> bool {
-    memchr::memmem::find(response, br#""err_code":10167"#).is_some()
+/// Passes the response to a removal marker on to the session engine, which deletes the marker.
+fn report_marker(
+    replies: &Replies,
+    fanout: &mut Fanout,
+    stager: &mut Stager,
+    account: &Account,
+    response: &[u8],
+) {
+    let subject = replies.removal();
+    let payload_crlf = Bytes::from([response, b"\r\n"].concat());
+    let message = Message::plain(&subject, &payload_crlf);
+    let origin = Origin::client(0, true);
+    fanout.deliver(stager, account, &origin, &message, &mut || payload_crlf.clone());
 }
 
 /// Handles JetStream's response to a client's request. The subject's last token holds the request
@@ -689,16 +705,23 @@ pub(super) fn is_overloaded(response: &[u8]) -> bool {
 fn respond(
     replies: &Replies,
     retained_writes: &RetainedWrites,
+    fanout: &mut Fanout,
     stager: &mut Stager,
+    account: &Account,
     message: &Message<'_>,
 ) {
     let Some(signed) = replies.verify(message.routed_by()) else { return };
     let mut tokens = signed.rsplit(|byte| *byte == b'.');
     let (Some(last), Some(connection)) = (tokens.next(), tokens.next()) else { return };
     let Some((what, digits)) = last.split_first() else { return };
-    if *what == RETAINED {
-        // Also if the publisher has disconnected.
+    let (_, payload) = parts(message);
+
+    // These two steps are also due if the publisher has disconnected.
+    if matches!(*what, RETAINED | CLEARED | RELEASED_RETAINED | RELEASED_CLEARED) {
         retained_writes.confirm(message.routed_by());
+    }
+    if matches!(*what, CLEARED | RELEASED_CLEARED) {
+        report_marker(replies, fanout, stager, account, payload);
     }
 
     let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u64>().ok();
@@ -715,16 +738,15 @@ fn respond(
         return;
     }
 
-    let (_, payload) = parts(message);
-    let failed = memchr::memmem::find(payload, b"\"error\"").is_some();
-    let reply = match (*what, failed) {
-        (STORED, false) => Some(packet_type::PUBACK),
-        (RETAINED, true) if is_overloaded(payload) => None,
-        (STORED_TWICE, false) | (RETAINED, _) if id > 0 => {
-            session.confirm_one_of_two(id).then_some(packet_type::PUBACK)
-        }
-        (STAGED, false) => Some(packet_type::PUBREC),
-        _ => None,
+    let needs_only_ack = matches!(*what, STORED | STORED_TWICE | RETAINED | CLEARED | STAGED);
+    if !needs_only_ack || !api::is_stored(payload) {
+        return notify(&session, Event::Answer { what: *what, id, response: payload.into() });
+    }
+
+    let reply = match *what {
+        STORED => Some(packet_type::PUBACK),
+        STAGED => Some(packet_type::PUBREC),
+        _ => (id > 0 && session.confirm_one_of_two(id)).then_some(packet_type::PUBACK),
     };
     if let (Some(packet), Some(id)) = (reply, PacketId::new(id)) {
         let out = stager.stage(&session.client.egress).0.buffer();
@@ -734,10 +756,4 @@ fn respond(
             super::trace::sent(&session.client, super::publish::ack_name(packet), id.get());
         }
     }
-
-    let is_done = matches!(*what, STORED | STORED_TWICE | RETAINED | STAGED);
-    if is_done && !failed {
-        return;
-    }
-    notify(&session, Event::Answer { what: *what, id, response: payload.into() });
 }

@@ -55,7 +55,7 @@ pub(crate) struct Session {
     /// Packets for new subscriptions whose retained messages are not sent yet.
     held: Mutex<Option<Box<Held>>>,
     requests: Mutex<Requests>,
-    /// The packet ids of retained QoS 1 messages, each of which needs two confirmations.
+    /// The packet ids of retained messages, each of which needs two confirmations.
     doubly: Mutex<Vec<u16>>,
 }
 
@@ -187,7 +187,8 @@ impl Session {
         self.doubly.lock().push(id);
     }
 
-    /// Counts one of the two confirmations of a packet. Returns `true` for the second.
+    /// Counts one of the two confirmations of a packet. Returns `true` for the second, and for a
+    /// packet that needs only one.
     pub(crate) fn confirm_one_of_two(&self, id: u16) -> bool {
         let mut doubly = self.doubly.lock();
         match doubly.iter().position(|other| *other == id) {

@@ -4,7 +4,7 @@ use super::{config, start};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
-use support::mqtt_wire::{Device, Hello, packet, text};
+use support::mqtt_wire::{Device, Hello};
 use support::{Server, Wire, wait_until};
 
 /// Asks the API of JetStream, or publishes to a stream.
@@ -194,23 +194,80 @@ fn retained_messages_may_come_from_elsewhere_and_go() {
     assert!(kept().is_empty());
 }
 
+/// A failed write passed for a repeated QoS 2 message, and that of a retained one was only logged.
 #[test]
-fn a_retained_message_is_not_acknowledged_if_its_stream_is_overloaded() {
-    let server = start("", LEAFNODES);
-    let mut device = Device::connect(&server, &Hello::clean("device"));
-    device.publish("a", 1, true, "first");
-    // The test answers in the place of the stream.
+fn no_publish_is_acknowledged_if_one_of_its_writes_fails() {
+    let refusal = |code: u16, text: &str| {
+        json!({"error": {"err_code": code, "description": text}, "seq": 0}).to_string()
+    };
+    let responses = [
+        refusal(10002, "resource limits exceeded for account"),
+        refusal(10023, "insufficient resources"),
+        refusal(10077, "no space left on device"),
+        refusal(10167, "too many requests"),
+        "{}".to_owned(),
+        String::new(),
+    ];
+    // The flags are twice the QoS, and 1 to retain.
+    let cases: [(&str, &str, &[u8]); 3] =
+        [("msgs", "msgs", &[2, 3, 4, 5]), ("rmsgs", "rmsgs", &[3, 5]), ("qos2in", "qos2.in", &[4])];
+    for (stream, subjects, all_flags) in cases {
+        let server = start("js_api_timeout: 1h", LEAFNODES);
+        let mut leaf = leafnode(&server);
+        let _first = Device::connect(&server, &Hello::new("first"));
+        let mut nats = without_stream(&server, stream);
+        nats.reply_to_pings();
+        nats.send(format!("SUB $MQTT.{subjects}.> 1\r\n"));
+        nats.sync();
+
+        for (flags, payload) in all_flags.iter().flat_map(|flags| [(*flags, "x"), (*flags, "")]) {
+            for (at, response) in responses.iter().enumerate() {
+                let name = format!("{stream}-{flags}-{payload}-{at}");
+                let mut device = Device::connect(&server, &Hello::new(&name));
+                device.send(device.publish_packet("a", flags, 9, &[], payload.as_bytes()));
+                if flags >= 4 && stream != "qos2in" {
+                    device.expect(0x50);
+                    device.send([0x62, 2, 0, 9]);
+                }
+                let (line, _) = nats.message();
+                let reply = line.split(' ').nth(3).expect("a reply subject");
+                leaf.send(format!("LMSG {reply} {}\r\n{response}\r\n", response.len()));
+                assert_eq!(device.packet(), None, "{name}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_release_is_not_completed_while_its_message_stays_staged() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::new("device"));
     let mut nats = server.client("");
-    assert_eq!(ask(&mut nats, "$JS.API.STREAM.DELETE.$MQTT_rmsgs", &Value::Null)["success"], true);
-    nats.send("SUB $MQTT.rmsgs.> 1\r\n");
-    nats.sync();
-    device.send(packet(0x33, &[text("a"), vec![0, 9], b"second".to_vec()].concat()));
-    let (line, _) = nats.message();
-    let reply = line.split(' ').nth(3).expect("a reply subject");
-    let refusal = r#"{"error":{"code":429,"err_code":10167,"description":"too many requests"}}"#;
-    let mut leaf = leafnode(&server);
-    leaf.send(format!("LMSG {reply} {}\r\n{refusal}\r\n", refusal.len()));
+    let mut info = ask(&mut nats, "$JS.API.STREAM.INFO.$MQTT_qos2in", &Value::Null);
+    info["config"]["deny_delete"] = json!(true);
+    let updated = ask(&mut nats, "$JS.API.STREAM.UPDATE.$MQTT_qos2in", &info["config"]);
+    assert!(updated["error"].is_null(), "{updated}");
+
+    device.send(device.publish_packet("a", 4, 9, &[], b"x"));
+    device.expect(0x50);
+    device.send([0x62, 2, 0, 9]);
     device.expect_end();
+}
+
+#[test]
+fn a_cleared_topic_leaves_no_marker_at_any_qos() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    for qos in 0..3 {
+        device.publish(&format!("t/{qos}"), qos, true, "x");
+        device.publish(&format!("t/{qos}"), qos, true, "");
+    }
+    let mut nats = server.client("");
+    nats.reply_to_pings();
+    wait_until("the markers are gone", || {
+        let info = ask(&mut nats, "$JS.API.STREAM.INFO.$MQTT_rmsgs", &Value::Null);
+        (info["state"]["messages"] == 0).then_some(())
+    });
 }
 
 /// Deletes one of MQTT's streams, so that the returned client can listen in its place.

@@ -305,6 +305,26 @@ fn full_stream_refuses_new_messages_in_the_go_servers_order() {
     assert_eq!(bench.code("foo.c", &[]), 10077);
 }
 
+#[test]
+fn a_subject_is_not_reported_full_of_a_message_whose_write_fails() {
+    let mut bench = Bench::new(StreamConfig {
+        discard: crate::config::DiscardPolicy::New,
+        discard_new_per_subject: true,
+        max_msgs_per_subject: 1,
+        ..config(&["a"])
+    });
+    for _ in 0..2 {
+        let message = Inbound { subject: "a".into(), reply: "reply".into(), ..Inbound::default() };
+        bench.stream.publish(message, START);
+    }
+    bench.stream.store_failed(StoreError::Io("disk on fire".to_owned()));
+    let sent = bench.sent();
+    let failures = sent.iter().filter(|it| {
+        it.subject == "reply" && String::from_utf8_lossy(&it.payload).contains("disk on fire")
+    });
+    assert_eq!(failures.count(), 2, "{sent:?}");
+}
+
 struct Limited {
     exhausted: AtomicBool,
     largest: AtomicU64,

@@ -250,14 +250,8 @@ impl Flow {
             }
             Purpose::Barrier => {}
             Purpose::Remove => {
-                let gone = [
-                    code::CONSUMER_NOT_FOUND,
-                    code::SEQUENCE_NOT_FOUND,
-                    code::DELETE_FAILED,
-                    code::STREAM_NOT_FOUND,
-                ];
                 if let Err(failure) = response
-                    && !gone.into_iter().any(|code| failure.is(code))
+                    && !failure.is_gone()
                 {
                     self.fail(format!("unable to remove what the session had: {failure}"));
                 }
