@@ -180,6 +180,8 @@ pub struct Connection {
     /// is not armed.
     awaited: Option<u32>,
     draining: Option<Draining>,
+    /// The session had earlier connections, which may have left staged messages.
+    is_resumed: bool,
     /// The client has sent DISCONNECT.
     has_disconnected: bool,
     pub(super) trace: bool,
@@ -216,6 +218,7 @@ impl Connection {
             ids_sequence: None,
             awaited: None,
             draining: None,
+            is_resumed: false,
             has_disconnected: false,
             trace: false,
         }
@@ -626,6 +629,7 @@ impl Connection {
         let queues = self.service.queues(self.client.account());
         self.session = Some(Session::new(shared, reactors, peer, limit, queues));
         self.stage = MqttPhase::Open;
+        self.is_resumed = present;
         if peer.keep_alive_ms > 0 {
             io.arm(TIMER_KEEP_ALIVE, peer.keep_alive_ms);
         }
@@ -808,7 +812,7 @@ impl Connection {
             }
             leave.has_consumers = self.has_consumers;
             leave.has_disconnected = self.has_disconnected;
-            leave.has_staged = self.staged.is_used;
+            leave.has_staged = self.staged.is_used || self.is_resumed;
             if session.has_deliveries() && !leave.ends {
                 leave.retained = session.deliveries().retained.progress();
                 self.store_last_ids(context, io);

@@ -149,6 +149,23 @@ fn a_subscriber_with_qos_2_outlasts_a_purge_of_its_packet_ids() {
     }
 }
 
+/// The next session's message with that packet id passed for a repetition, and was dropped.
+#[test]
+fn a_session_ends_with_what_its_earlier_connections_have_staged() {
+    let server = start("", "");
+    let mut reader = Device::connect(&server, &Hello::clean("reader"));
+    reader.subscribe(&[("t", 0)]);
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.send(device.publish_packet("t", 4, 1, &[], b"old"));
+    device.expect(0x50);
+    device.leave();
+    // Without an expiry interval, the session ends with this connection.
+    Device::connect(&server, &Hello::v5("device", &[])).leave();
+
+    Device::connect(&server, &Hello::new("device")).publish("t", 2, false, "new");
+    assert_eq!(reader.message().payload, "new");
+}
+
 #[test]
 fn the_held_packet_id_of_an_ended_subscription_is_released() {
     let server = start("ack_wait: 1h", "");
