@@ -67,7 +67,10 @@ impl Stream {
         // Resource limits were already checked for batches.
         let is_single = matches!(member, BatchMember::No);
         let is_in_atomic = matches!(member, BatchMember::Atomic { .. });
-        if is_single && self.context.resources.server_exhausted(storage) {
+        if is_single
+            && self.context.resources.server_exhausted(storage)
+            && !self.is_within_allowance(proposal, 0)
+        {
             self.warn(format!("JetStream {storage} resource limits exceeded for server"));
             return self.refuse(&proposal.reply, ErrorKind::InsufficientResources.into());
         }
@@ -90,6 +93,7 @@ impl Stream {
         let replicas = self.config.num_replicas;
         if is_single
             && let Err(error) = self.context.resources.account_allows(storage, replicas, size)
+            && !self.is_within_allowance(proposal, 0)
         {
             self.warn(format!(
                 "JetStream {} resource limits exceeded for account: {}",

@@ -34,10 +34,25 @@ pub trait Resources: Send + Sync {
         bytes: u64,
     ) -> Result<(), ApiError>;
 
+    /// Whether account and server stay within `allowance` above their limits for files, with `bytes`
+    /// more in a stream with `replicas` replicas.
+    fn allows_excess(&self, _allowance: Allowance, _replicas: i64, _bytes: u64) -> bool {
+        false
+    }
+
     /// The bytes that the account may store in all its tiers together; `None` without a limit.
     fn account_limit(&self, _storage: StorageType) -> Option<u64> {
         None
     }
+}
+
+/// How far a write that leads to free space may exceed the storage limits.
+#[derive(Clone, Copy, Debug)]
+pub struct Allowance {
+    /// Above the account's limit, for each replica.
+    pub account_bytes: i64,
+    /// Above the server's limit.
+    pub server_bytes: i64,
 }
 
 /// What the streams of one account hold on this server besides their messages. It is no part of the

@@ -21,6 +21,7 @@
 
 mod ack;
 mod advisory;
+mod allowance;
 mod apply;
 mod batch;
 mod check;

@@ -133,7 +133,9 @@ impl Stream {
     /// Runs the checks that normally happen while storing. Returns whether no consumer wants the
     /// message.
     fn try_out(&self, proposal: &Proposal) -> Result<bool, ApiError> {
-        if self.context.resources.server_exhausted(self.config.storage) {
+        if self.context.resources.server_exhausted(self.config.storage)
+            && !self.is_within_allowance(proposal, 0)
+        {
             return Err(ErrorKind::InsufficientResources.into());
         }
         Ok(self.lacks_interest(&proposal.subject))

@@ -333,6 +333,60 @@ fn a_lost_publish_ends_the_connection_although_later_ones_are_confirmed() {
     });
 }
 
+/// Configurations in which the server, or else the account, has room for 20,000 bytes.
+fn small_limits() -> [String; 2] {
+    let account =
+        "accounts { A { jetstream { max_file: 20000 }, users: [{ user: a, password: x }] } }";
+    [config("", "").replace("1GB", "20000"), config("", &format!("{account}\nno_auth_user: a"))]
+}
+
+/// Stores ever smaller messages on `prefix` and a number until none fits. Returns their count.
+fn fill(server: &Server, prefix: &str) -> usize {
+    let mut nats = server.client("");
+    nats.reply_to_pings();
+    let mut count = 0;
+    for size in [4000, 400, 1] {
+        let body = json!("x".repeat(size));
+        while ask(&mut nats, &format!("{prefix}.{count}"), &body)["error"].is_null() {
+            count += 1;
+            assert!(count < 100, "no limit applies");
+        }
+    }
+    count
+}
+
+/// Its CONNECT, its packet ids and its PUBRELs needed the space that only it could free.
+#[test]
+fn a_subscriber_drains_its_backlog_at_a_storage_limit() {
+    for limited in small_limits() {
+        let server = Server::start(&limited);
+        let mut device = Device::connect(&server, &Hello::new("device"));
+        device.subscribe(&[("t", 2)]);
+        device.leave();
+        let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+        publisher.publish("t", 2, false, "kept");
+        fill(&server, "$MQTT.rmsgs.full");
+
+        let mut device = Device::connect(&server, &Hello::new("device"));
+        assert_eq!(device.receive().brief(), ("t", "kept", 2));
+    }
+}
+
+#[test]
+fn a_new_client_clears_retained_messages_at_a_storage_limit() {
+    for limited in small_limits() {
+        let server = Server::start(&limited);
+        let _first = Device::connect(&server, &Hello::clean("first"));
+        let count = fill(&server, "$MQTT.rmsgs.full");
+
+        let mut device = Device::connect(&server, &Hello::clean("device"));
+        for (n, qos) in (0..count).rev().zip([2, 1, 0].into_iter().cycle()) {
+            device.publish(&format!("full/{n}"), qos, true, "");
+        }
+        device.publish("t", 1, true, "fits");
+    }
+}
+
 #[test]
 fn new_consumers_follow_the_options() {
     let block = |members: &str| format!("{members}\nack_wait: 5s\nmax_ack_pending: 7");

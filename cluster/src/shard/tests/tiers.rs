@@ -37,6 +37,27 @@ fn stream(name: &str, replicas: usize, max_bytes: i64) -> Value {
 }
 
 #[test]
+fn only_what_mqtt_needs_to_free_space_passes_the_limit() {
+    for replicas in [1, 3] {
+        // No message fits.
+        let mut cluster = limited(&[("R1", limits(20, -1, -1)), ("R3", limits(20, -1, -1))]);
+        let cases =
+            [("sess", [0, 0]), ("out", [0, 0]), ("rmsgs", [0, 10002]), ("other", [10002, 10002])];
+        for (subject, _) in cases {
+            let name = format!("$MQTT_{subject}");
+            cluster.add_stream(
+                json!({ "name": name, "subjects": [subject], "num_replicas": replicas }),
+            );
+        }
+        cluster.seconds(1);
+        for (subject, expected) in cases {
+            let codes = ["", "x"].map(|body| error_code(&cluster.send(subject, "", body)));
+            assert_eq!(codes, expected, "{subject} {replicas}");
+        }
+    }
+}
+
+#[test]
 fn a_tier_holds_its_bytes_on_each_replica_and_all_agree_on_what_was_refused() {
     let body = "x".repeat(220);
     for (storage, replicas) in [("file", 1), ("file", 3), ("memory", 3)] {

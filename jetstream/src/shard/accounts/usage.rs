@@ -15,7 +15,7 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::api::responses::AccountLimits;
 use crate::config::{StorageType, StreamConfig};
 use crate::shard::ShardId;
-use crate::stream::context::Resources;
+use crate::stream::context::{Allowance, Resources};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -427,8 +427,7 @@ impl Resources for StreamResources {
     }
 
     fn server_exhausted(&self, storage: StorageType) -> bool {
-        let max = self.server.max(storage);
-        max >= 0 && self.server.used.exceed(storage, max)
+        self.server_exceeds(storage, 0)
     }
 
     fn account_allows(
@@ -437,14 +436,38 @@ impl Resources for StreamResources {
         replicas: i64,
         bytes: u64,
     ) -> Result<(), ApiError> {
+        self.check_account(storage, replicas, bytes, 0)
+    }
+
+    fn allows_excess(&self, allowance: Allowance, replicas: i64, bytes: u64) -> bool {
+        !self.server_exceeds(StorageType::File, allowance.server_bytes)
+            && self
+                .check_account(StorageType::File, replicas, bytes, allowance.account_bytes)
+                .is_ok()
+    }
+}
+
+impl StreamResources {
+    fn server_exceeds(&self, storage: StorageType, allowance: i64) -> bool {
+        let max = self.server.max(storage);
+        max >= 0 && self.server.used.exceed(storage, max.saturating_add(allowance))
+    }
+
+    fn check_account(
+        &self,
+        storage: StorageType,
+        replicas: i64,
+        bytes: u64,
+        allowance: i64,
+    ) -> Result<(), ApiError> {
         let exceeds = |name: &str, limits: &AccountLimits, used: &Arc<Bytes>| {
             let limit = total_limit(name, limits, storage, replicas);
             if limit < 0 {
                 return false;
             }
             let copies = replicas.max(1);
-            let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).saturating_mul(copies);
-            used.exceed(storage, limit - bytes)
+            let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).saturating_sub(allowance);
+            used.exceed(storage, limit.saturating_sub(bytes.saturating_mul(copies)))
         };
         match self.account.with_tier(replicas, exceeds) {
             None => Err(ErrorKind::NoLimits.into()),
@@ -504,6 +527,19 @@ mod tests {
         assert!(tiered.account_allows(StorageType::File, 3, 101).is_err());
         let missing = tiered.account_allows(StorageType::File, 1, 1).expect_err("no such tier");
         assert!(missing.is(ErrorKind::NoLimits));
+    }
+
+    #[test]
+    fn an_allowance_ends_above_either_limit() {
+        let all = resources(&[(UNTIERED, limits(90))]);
+        let allowance = Allowance { account_bytes: 10, server_bytes: 20 };
+        all.server.used.add(StorageType::File, 1_020);
+        for (replicas, room) in [(1, 100), (3, 40)] {
+            assert!(all.allows_excess(allowance, replicas, room));
+            assert!(!all.allows_excess(allowance, replicas, room + 1));
+        }
+        all.server.used.add(StorageType::File, 1);
+        assert!(!all.allows_excess(allowance, 1, 0));
     }
 
     #[test]

@@ -667,14 +667,21 @@ impl Stream {
 
         let storage = self.config.storage;
         let replicas = self.config.num_replicas;
-        if self.context.resources.server_exhausted(storage) {
+        let in_flight =
+            self.leader().map_or(0, |leader| leader.bytes_in_flight + leader.charge.others());
+        if self.context.resources.server_exhausted(storage)
+            && !self.is_within_allowance(proposal, in_flight)
+        {
             self.warn(format!("JetStream {storage} resource limits exceeded for server"));
             return Err(ErrorKind::InsufficientResources.into());
         }
         let size = self.stored_size(proposal);
-        let in_flight =
-            self.leader().map_or(0, |leader| leader.bytes_in_flight + leader.charge.others());
-        self.context.resources.account_allows(storage, replicas, size + in_flight)?;
+        if let Err(error) =
+            self.context.resources.account_allows(storage, replicas, size + in_flight)
+            && !self.is_within_allowance(proposal, in_flight)
+        {
+            return Err(error);
+        }
         let fields = PublishHeaders::parse(&proposal.header);
         rules::ttl(&fields)?;
 
