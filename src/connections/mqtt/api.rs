@@ -14,6 +14,10 @@ use std::collections::BTreeMap;
 
 /// The JetStream error codes that MQTT handles.
 pub(crate) mod code {
+    /// The stream or the meta group has no leader.
+    pub(crate) const UNAVAILABLE: u16 = 10008;
+    /// Too many messages wait for the stream.
+    pub(crate) const TOO_MANY_REQUESTS: u16 = 10167;
     /// There is no such consumer.
     pub(crate) const CONSUMER_NOT_FOUND: u16 = 10014;
     /// There is no message of that subject.
@@ -225,6 +229,13 @@ impl Failure {
             || self.is(code::SEQUENCE_NOT_FOUND)
             || self.is_caused_by(code::DELETE_FAILED, &StoreError::MessageNotFound)
             || self.is_caused_by(code::DELETE_FAILED, &StoreError::Eof)
+    }
+
+    /// Whether the same request may succeed in a moment.
+    pub(crate) fn is_transient(&self) -> bool {
+        self.is(code::UNAVAILABLE)
+            || self.is(code::TOO_MANY_REQUESTS)
+            || self.is(code::WRONG_LAST_SEQUENCE_PENDING)
     }
 
     fn is_caused_by(&self, code: u16, cause: &StoreError) -> bool {

@@ -6,6 +6,7 @@
 //! [`Event`] arrives. [Publishing](super::publish) pauses it while a stream has no leader.
 
 use super::held_requests::HeldRequests;
+use super::id_writer::IdWriter;
 use super::names::IdHash;
 use super::publish::{LastTopic, Lazy, Staged};
 use super::record::is_shared_ack;
@@ -42,6 +43,7 @@ const TIMER_TAKEOVER: u8 = 24;
 pub(super) const TIMER_HELD: u8 = 25;
 pub(super) const TIMER_PUBRELS: u8 = 26;
 pub(super) const TIMER_UNCLAIMED: u8 = 27;
+pub(super) const TIMER_IDS: u8 = 28;
 
 /// A connection whose session is taken over closes once it has been silent for this long.
 const TAKEOVER_SILENCE_MS: u64 = 5;
@@ -173,9 +175,8 @@ pub struct Connection {
     pub(super) holds_live: bool,
     /// A snapshot of retained messages is loaded, and its end is not reported yet.
     pub(super) has_snapshots: bool,
-    /// The stream sequence of the stored packet ids, or 0; `None` unless the connection has the
-    /// session.
-    pub(super) ids_sequence: Option<u64>,
+    /// Stores the held packet ids; `None` unless the connection has the session.
+    pub(super) id_writer: Option<IdWriter>,
     /// The request that JetStream must have confirmed at the next timer check; `None` if the timer
     /// is not armed.
     awaited: Option<u32>,
@@ -215,7 +216,7 @@ impl Connection {
             has_no_local: false,
             holds_live: false,
             has_snapshots: false,
-            ids_sequence: None,
+            id_writer: None,
             awaited: None,
             draining: None,
             is_resumed: false,
@@ -603,7 +604,7 @@ impl Connection {
                 self.fail(io, ClosedState::ProtocolViolation, reason, &text);
             }
             Outcome::Superseded => {
-                self.ids_sequence = None;
+                self.id_writer = None;
                 if let Some(peer) = &mut self.peer {
                     peer.will = None;
                 }
@@ -717,6 +718,7 @@ impl Connection {
             TIMER_HELD => self.retry_held(context, io),
             TIMER_PUBRELS => self.check_pubrels(context, io),
             TIMER_UNCLAIMED => self.check_unclaimed(),
+            TIMER_IDS => self.ids_timer(context, io),
             TIMER_TAKEOVER => self.takeover_timer(io),
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
         }

@@ -513,11 +513,6 @@ impl Deliveries {
         self.held.encode()
     }
 
-    /// Returns the held ids for another attempt at the write that has begun.
-    pub(super) fn repeat_write(&self) -> Vec<u8> {
-        self.held.encode()
-    }
-
     /// Lets [`Deliveries::take_waiting`], which must follow, send the packets of the stored ids.
     pub fn confirm_write(&mut self) {
         self.deferred.confirm_write();

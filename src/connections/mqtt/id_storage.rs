@@ -1,16 +1,13 @@
 //! How a connection resumes, stores and releases the [held ids](super::held_ids) of its session.
 //!
-//! Every write expects the sequence of the one before it. Of two connections that both believe to
-//! have the session, only one can therefore give out ids; the other one fails. A refused write is
-//! repeated once, expecting no ids at all: they may have been purged.
-//!
 //! A kill leaves ids in the stream whose messages are complete. Nothing tells them from ids that
 //! the client holds of messages that are gone, so both stay in use until a PUBREL is answered.
 
-use super::api::{self, ApiResponse, Failure, code};
-use super::connection::{Connection, ReactorContext, TIMER_UNCLAIMED};
-use super::deliveries::Deliveries;
+use super::api::{self, ApiResponse, Failure};
+use super::connection::{Connection, ReactorContext, TIMER_IDS, TIMER_UNCLAIMED};
 use super::held_ids::{AckFloors, StoredIds};
+use super::id_writer::{IdRequest, IdWriter, WriteStep};
+use super::names::SESSIONS;
 use super::publish::send;
 use super::receiver::IDS_STORED;
 use super::sessions::{Restored, Work};
@@ -31,7 +28,7 @@ impl Connection {
     /// Reserves the ids of earlier connections. Call it before the session has subscriptions.
     pub(super) fn resume_ids(&mut self, io: &mut Io<'_>, stored: StoredIds, restored: &[Restored]) {
         let StoredIds { ids, sequence } = stored;
-        self.ids_sequence = Some(sequence);
+        self.id_writer = Some(IdWriter::after(sequence));
         let Some(session) = self.session.as_ref().filter(|_| !ids.is_empty()) else { return };
 
         let consumers = restored.iter().flat_map(|it| &it.consumers);
@@ -45,51 +42,80 @@ impl Connection {
 
     /// Begins the write that deferred packets wait for.
     pub(super) fn store_ids(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
-        self.write_ids(context, io, Deliveries::begin_write);
+        let (Some(session), Some(writer)) = (&self.session, &mut self.id_writer) else { return };
+        let ids = session.deliveries().begin_write();
+        writer.begin(ids, io.now, self.service.api_timeout_ms);
+        self.send_id_request(context, io);
     }
 
-    fn write_ids(
+    /// Handles a response to the writer's request with this number.
+    pub(super) fn ids_replied(
         &mut self,
         context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
-        encode: fn(&mut Deliveries) -> Vec<u8>,
-    ) {
-        let (Some(session), Some(sequence)) = (self.session.clone(), self.ids_sequence) else {
-            return;
-        };
-        let body = encode(&mut session.deliveries());
-        let subject = self.mapped(context, session.hash.held_ids_subject(self.domain()));
-        let reply = self.reply(io, IDS_STORED, 0);
-        self.request(context, io, &subject, &reply, &api::expect_last(sequence), &body);
-    }
-
-    /// Handles the response to [`Connection::store_ids`].
-    pub(super) fn ids_stored(
-        &mut self,
-        context: &mut ReactorContext<'_>,
-        io: &mut Io<'_>,
+        number: u16,
         response: Result<ApiResponse, Failure>,
     ) {
-        let has_expected_ids = self.ids_sequence.is_some_and(|sequence| sequence > 0);
-        let sequence = match response.map(|response| response.seq) {
-            Ok(Some(sequence)) => sequence,
-            Ok(None) => return self.cannot_store(io, "packet ids: invalid pub ack response"),
-            Err(failure) if has_expected_ids && failure.is(code::WRONG_LAST_SEQUENCE) => {
-                self.ids_sequence = Some(0);
-                return self.write_ids(context, io, |deliveries| deliveries.repeat_write());
+        let Some(writer) = &mut self.id_writer else { return };
+        let step = writer.replied(number, response);
+        self.advance_write(context, io, step);
+    }
+
+    /// Repeats the writer's request if its response is overdue.
+    pub(super) fn ids_timer(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
+        let Some(writer) = self.id_writer.as_ref().filter(|_| !io.is_closing()) else { return };
+        let step = writer.tick(io.now);
+        self.advance_write(context, io, step);
+    }
+
+    fn advance_write(
+        &mut self,
+        context: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        step: WriteStep,
+    ) {
+        match step {
+            WriteStep::Nothing => {}
+            WriteStep::Send => self.send_id_request(context, io),
+            WriteStep::Wait(ms) => io.arm(TIMER_IDS, ms),
+            WriteStep::Stored => {
+                if let Some(session) = &self.session {
+                    session.deliveries().confirm_write();
+                }
+                self.catch_up(io);
             }
-            Err(failure) => return self.cannot_store(io, &format!("packet ids: {failure}")),
-        };
-        if let (Some(session), Some(expected)) = (&self.session, &mut self.ids_sequence) {
-            *expected = sequence;
-            session.deliveries().confirm_write();
+            WriteStep::Failed(text) => self.cannot_store(io, &format!("packet ids: {text}")),
         }
-        self.catch_up(io);
+    }
+
+    fn send_id_request(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
+        let Some(number) = self.id_writer.as_ref().map(IdWriter::number) else { return };
+        let reply = self.reply_subject(IDS_STORED, 0, number);
+        let Some(peer) = &self.peer else { return };
+        let subject = self.mapped(context, peer.hash.held_ids_subject(self.domain()));
+        let account = self.client.account();
+
+        let has_responder = match self.id_writer.as_ref().and_then(IdWriter::request) {
+            None => return,
+            Some(IdRequest::Store { expected, ids }) => {
+                send(context, io, account, &subject, &reply, &api::expect_last(expected), ids)
+            }
+            Some(IdRequest::Load) => {
+                let request = api::load_last(SESSIONS, &String::from_utf8_lossy(&subject));
+                let to = self.mapped(context, format!("{}{}", peer.names.api, request.subject));
+                send(context, io, account, &to, &reply, b"", &request.body)
+            }
+        };
+        if let Some(writer) = &mut self.id_writer {
+            let wait = writer.sent(io.now, has_responder);
+            io.arm(TIMER_IDS, wait);
+        }
     }
 
     /// Spares the next connection the ids that have become free. This write may be lost.
     pub(super) fn store_last_ids(&self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
-        let (Some(session), Some(sequence)) = (&self.session, self.ids_sequence) else { return };
+        let (Some(session), Some(writer)) = (&self.session, &self.id_writer) else { return };
+        let sequence = writer.sequence();
         let Some(body) = session.deliveries().last_write() else { return };
         let subject = self.mapped(context, session.hash.held_ids_subject(self.domain()));
         send(context, io, self.client.account(), &subject, b"", &api::expect_last(sequence), &body);

@@ -5,8 +5,8 @@
 //! * [`service`]: the thread that drives the [`sessions`] engine, which tracks the owner of each
 //!   session and issues its JetStream requests;
 //! * [`session`] and the [`deliveries`] engine: packets that a client has not acknowledged yet;
-//! * [`held_ids`]: the packet ids that outlast a connection; [`id_storage`] stores them, while
-//!   their packets are [`deferred`];
+//! * [`held_ids`]: the packet ids that outlast a connection; [`id_storage`] stores them with the
+//!   [`id_writer`], while their packets are [`deferred`];
 //! * [`pending_retained`]: retained messages that a resumed session must get again;
 //! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the Go server;
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
@@ -23,6 +23,7 @@ mod held_requests;
 #[cfg(test)]
 mod id_model;
 mod id_storage;
+mod id_writer;
 mod input;
 pub(crate) mod message;
 pub mod names;

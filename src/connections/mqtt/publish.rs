@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// How often a request that found no responder is sent again.
-const RETRY_MS: u64 = 50;
+pub(super) const RETRY_MS: u64 = 50;
 
 /// The topic that was published to last, and its subjects.
 #[derive(Default)]
@@ -278,14 +278,14 @@ fn emit(
 impl Connection {
     /// Builds the reply subject for a JetStream request of this connection, and starts waiting for
     /// the response.
-    pub(super) fn reply(&mut self, io: &mut Io<'_>, what: u8, id: u16) -> ReplySubject {
+    fn reply(&mut self, io: &mut Io<'_>, what: u8, id: u16) -> ReplySubject {
         let number = self.session.as_ref().map_or(0, |session| session.begin_request());
         self.await_confirmation(io);
         self.reply_subject(what, number, id)
     }
 
     /// Builds the reply subject for the request of this number.
-    fn reply_subject(&mut self, what: u8, number: u32, id: u16) -> ReplySubject {
+    pub(super) fn reply_subject(&mut self, what: u8, number: u32, id: u16) -> ReplySubject {
         let Some(peer) = &self.peer else { return ReplySubject::new() };
         let replies = &peer.names.replies;
         if !std::mem::replace(&mut self.staged.is_registered, true)
@@ -500,7 +500,7 @@ impl Connection {
     }
 
     /// Sends a request to JetStream, or holds it until somebody receives it.
-    pub(super) fn request(
+    fn request(
         &mut self,
         context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
@@ -753,7 +753,7 @@ impl Connection {
     ) {
         let response = ApiResponse::read(response);
         if what == IDS_STORED {
-            return self.ids_stored(context, io, response);
+            return self.ids_replied(context, io, id, response);
         }
         if what == RETAINED && id == 0 {
             // With QoS 0, the client would not send it again.

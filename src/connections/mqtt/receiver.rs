@@ -67,7 +67,8 @@ pub(super) const UNSTAGED: u8 = b'd';
 pub(super) const RELEASING: u8 = b'l';
 /// Request kind: a QoS 2 message is acknowledged before its PUBREL is sent.
 pub(super) const ACKED: u8 = b'k';
-/// Request kind: the packet ids that the client may hold are stored.
+/// Request kind: the packet ids that the client may hold are stored or loaded. The number of the
+/// request stands in place of a packet id.
 pub(super) const IDS_STORED: u8 = b'i';
 
 /// Bits of [`Filter::options`].
@@ -734,7 +735,10 @@ fn respond(
         }
         return;
     }
-    if !u32::try_from(both >> 16).is_ok_and(|request| session.confirm(request)) {
+    // The writer of packet ids repeats its requests, and keeps track of them itself.
+    if *what != IDS_STORED
+        && !u32::try_from(both >> 16).is_ok_and(|request| session.confirm(request))
+    {
         return;
     }
 

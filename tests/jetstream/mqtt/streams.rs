@@ -309,6 +309,26 @@ fn publishes_wait_in_order_until_their_stream_listens_again() {
     }
 }
 
+/// A write that was lost with a leader once closed the subscriber's connection.
+#[test]
+fn a_lost_write_of_packet_ids_is_repeated() {
+    let server = start("", LEAFNODES);
+    let mut leaf = leafnode(&server);
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.subscribe(&[("t", 2)]);
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    let mut nats = without_stream(&server, "sess");
+    nats.reply_to_pings();
+    nats.send("SUB $MQTT.sess.> 1\r\n");
+    nats.sync();
+
+    publisher.publish("t", 2, false, "x");
+    nats.message();
+    device.expect_nothing();
+    assert!(confirm_next(&mut nats, &mut leaf).ends_with("-ids"));
+    assert_eq!(device.receive().brief(), ("t", "x", 2));
+}
+
 #[test]
 fn a_publish_that_no_stream_takes_ends_the_connection() {
     let server = start("", "");
