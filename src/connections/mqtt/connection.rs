@@ -6,6 +6,7 @@
 //! [`Event`] arrives. [Publishing](super::publish) pauses it while a stream has no leader.
 
 use super::held_requests::HeldRequests;
+use super::id_writer::IdWriter;
 use super::names::IdHash;
 use super::publish::{LastTopic, Lazy, Staged};
 use super::record::is_shared_ack;
@@ -44,6 +45,7 @@ const TIMER_TAKEOVER: u8 = 24;
 pub(super) const TIMER_HELD: u8 = 25;
 pub(super) const TIMER_PUBRELS: u8 = 26;
 pub(super) const TIMER_UNCLAIMED: u8 = 27;
+pub(super) const TIMER_IDS: u8 = 28;
 
 /// A connection whose session is taken over closes once it has been silent for this long.
 const TAKEOVER_SILENCE_MS: u64 = 5;
@@ -177,13 +179,14 @@ pub struct Connection {
     pub(super) holds_live: bool,
     /// A snapshot of retained messages is loaded, and its end is not reported yet.
     pub(super) has_snapshots: bool,
-    /// The stream sequence of the stored packet ids, or 0; `None` unless the connection has the
-    /// session.
-    pub(super) ids_sequence: Option<u64>,
+    /// Stores the held packet ids; `None` unless the connection has the session.
+    pub(super) id_writer: Option<IdWriter>,
     /// The request that JetStream must have confirmed at the next timer check; `None` if the timer
     /// is not armed.
     awaited: Option<u32>,
     draining: Option<Draining>,
+    /// The session had earlier connections, which may have left staged messages.
+    is_resumed: bool,
     /// The client has sent DISCONNECT.
     has_disconnected: bool,
     pub(super) trace: bool,
@@ -217,9 +220,10 @@ impl Connection {
             has_no_local: false,
             holds_live: false,
             has_snapshots: false,
-            ids_sequence: None,
+            id_writer: None,
             awaited: None,
             draining: None,
+            is_resumed: false,
             has_disconnected: false,
             trace: false,
         }
@@ -605,7 +609,7 @@ impl Connection {
                 self.fail(io, ClosedState::ProtocolViolation, reason, &text);
             }
             Outcome::Superseded => {
-                self.ids_sequence = None;
+                self.id_writer = None;
                 if let Some(peer) = &mut self.peer {
                     peer.will = None;
                 }
@@ -631,6 +635,7 @@ impl Connection {
         let queues = self.service.queues(self.client.account());
         self.session = Some(Session::new(shared, reactors, peer, limit, queues));
         self.stage = MqttPhase::Open;
+        self.is_resumed = present;
         if peer.keep_alive_ms > 0 {
             io.arm(TIMER_KEEP_ALIVE, peer.keep_alive_ms);
         }
@@ -719,6 +724,7 @@ impl Connection {
             TIMER_HELD => self.retry_held(context, io),
             TIMER_PUBRELS => self.check_pubrels(context, io),
             TIMER_UNCLAIMED => self.check_unclaimed(),
+            TIMER_IDS => self.ids_timer(context, io),
             TIMER_TAKEOVER => self.takeover_timer(io),
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
         }
@@ -835,7 +841,7 @@ impl Connection {
             }
             leave.has_consumers = self.has_consumers;
             leave.has_disconnected = self.has_disconnected;
-            leave.has_staged = self.staged.is_used;
+            leave.has_staged = self.staged.is_used || self.is_resumed;
             if session.has_deliveries() && !leave.ends {
                 leave.retained = session.deliveries().retained.progress();
                 self.store_last_ids(context, io);

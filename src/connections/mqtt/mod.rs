@@ -8,6 +8,8 @@
 //! * [`held_ids`]: the packet ids that outlast a connection; [`id_storage`] stores them, while
 //!   their packets are [`deferred`];
 //! * [`shared_queue`]: messages of shared subscriptions, which a busy member returns to its group;
+//! * [`held_ids`]: the packet ids that outlast a connection; [`id_storage`] stores them with the
+//!   [`id_writer`], while their packets are [`deferred`];
 //! * [`pending_retained`]: retained messages that a resumed session must get again;
 //! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the Go server;
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
@@ -24,6 +26,7 @@ mod held_requests;
 #[cfg(test)]
 mod id_model;
 mod id_storage;
+mod id_writer;
 mod input;
 pub(crate) mod message;
 pub mod names;
