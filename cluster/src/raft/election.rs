@@ -174,6 +174,10 @@ impl Raft {
         if self.observer || (self.applied < self.commit && !self.campaigns_unapplied) {
             self.election_due = now + self.parameters.campaign_retry;
             if !self.has_live_leader(now) {
+                // The layer above helps a group only once it is known to have no leader.
+                if self.managed && self.leader().is_some() {
+                    self.become_follower(now, effects);
+                }
                 self.call_leader(effects);
             }
         } else if !self.is_needed_as_candidate() {

@@ -812,6 +812,24 @@ fn a_member_whose_addition_is_not_committed_is_evicted_too() {
     assert_eq!(group.applied(0), "a");
 }
 
+/// It named the dead server as its leader for good, and so refused to evict it.
+#[test]
+fn a_follower_that_may_not_campaign_forgets_a_silent_leader() {
+    for is_observer in [false, true] {
+        let mut group = Group::new(2);
+        let (leader, follower) = (group.leader().unwrap(), group.followers()[0]);
+        group.with(follower, |raft, now, _| raft.set_observer(is_observer, now));
+        group.members[follower].applies = is_observer;
+        group.propose(leader, "a");
+        group.run(20 * SECOND);
+        assert_eq!(group.raft(follower).leader(), Some(id(leader)));
+
+        group.stop(leader);
+        group.run(10 * SECOND);
+        assert_eq!(group.raft(follower).leader(), None);
+    }
+}
+
 #[test]
 fn a_leader_that_hears_from_nobody_steps_down() {
     let mut group = Group::new(3);
