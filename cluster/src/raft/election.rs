@@ -32,6 +32,8 @@ const QUICK_TERMS: Term = Term(4);
 /// The state of a candidate.
 pub(super) struct Candidate {
     votes: Tally,
+    /// The [`Raft::required_voters`] that have voted for it.
+    approvals: Vec<PeerId>,
     /// The candidate's own vote is durable. It cannot win before.
     is_saved: bool,
     /// When the request is repeated. `Time::MAX` until it may be sent.
@@ -121,7 +123,11 @@ impl Raft {
 
     /// Removes members without writing a log entry, from a managed group that cannot elect a leader
     /// because of them. The meta layer must have removed them already. If no member is left, this
-    /// server becomes the only one, so no other may be assigned. Returns the peers that were evicted.
+    /// server becomes the only one. Returns the peers that were evicted.
+    ///
+    /// The next election also needs the votes of all [assigned](Raft::assign) peers that are no
+    /// members here. The evicted may have added them, and committed entries with them alone. Or
+    /// each of them takes itself for the only member.
     pub fn evict(
         &mut self,
         peers: &[PeerId],
@@ -153,6 +159,10 @@ impl Raft {
         if !evicted.is_empty() {
             self.members.evict(&evicted, self.id, self.commit);
             self.record_removed(&before, now);
+            self.assigned.retain(|peer| !evicted.contains(peer));
+            if *self.members.current() != before {
+                self.evicted_in = Some(self.log.last().term);
+            }
             if let Some(recovery) = &mut self.recovery {
                 recovery.forget(&evicted);
             }
@@ -160,6 +170,30 @@ impl Raft {
             self.log.write(super::types::LogWrite::Peers(members), effects);
         }
         Ok(evicted)
+    }
+
+    /// Lets a joining member campaign with its empty log, because the peer that was to fill it is
+    /// removed. It needs the votes of all assigned peers, so it wins only if none has an entry.
+    /// Returns whether the member was still joining.
+    pub fn stop_joining(&mut self, now: Time) -> bool {
+        if !self.joining {
+            return false;
+        }
+        self.evicted_in = Some(self.log.last().term);
+        self.set_observer(false, now);
+        true
+    }
+
+    /// The peers whose votes a candidate needs besides a quorum; see [`Raft::evict`].
+    pub(super) fn required_voters(&self) -> impl Iterator<Item = PeerId> {
+        let last = self.log.last();
+        let is_unsettled = self.evicted_in.is_some_and(|term| last.term <= term);
+        self.assigned.iter().copied().filter(move |peer| {
+            // The members of an empty log are only a guess.
+            is_unsettled
+                && *peer != self.id
+                && (last == Position::START || !self.members.contains(*peer))
+        })
     }
 
     /// Lets this member campaign before it has applied all that is committed, until the group has a
@@ -353,8 +387,12 @@ impl Raft {
         // candidate.
         let repeat_due = if self.initializing { now } else { Time::MAX };
 
-        self.role =
-            Role::Candidate(Candidate { votes: Tally::default(), is_saved: false, repeat_due });
+        self.role = Role::Candidate(Candidate {
+            votes: Tally::default(),
+            approvals: Vec::new(),
+            is_saved: false,
+            repeat_due,
+        });
         self.election_due = now + self.random.between(self.parameters.election_timeout);
         let term = Term(self.hard_state.term.0.saturating_add(1));
         self.set_hard_state(HardState { term, vote: Some(self.id) }, effects);
@@ -515,10 +553,19 @@ impl Raft {
     }
 
     fn count(&mut self, voter: PeerId, vote: Vote, now: Time, effects: &mut Effects) {
-        if self.may_vote(voter)
-            && let Role::Candidate(candidate) = &mut self.role
-        {
+        let is_member = self.may_vote(voter);
+        let is_required = self.required_voters().any(|peer| peer == voter);
+        let Role::Candidate(candidate) = &mut self.role else { return };
+        if is_member {
             candidate.votes.take(voter, vote);
+        }
+        if is_required && !candidate.approvals.contains(&voter) {
+            if vote == Vote::Refused {
+                return self.campaign(now);
+            }
+            candidate.approvals.push(voter);
+        }
+        if is_member || is_required {
             self.decide(now, effects);
         }
     }
@@ -536,8 +583,10 @@ impl Raft {
         let majority = self.rescue.map_or_else(|| self.members.majority(), |(quorum, _)| quorum);
         let mut dropped = self.dropped.clone();
         dropped.retain(|peer| self.members.contains(*peer));
+        let is_approved = self.required_voters().all(|peer| candidate.approvals.contains(&peer));
 
         match candidate.votes.outcome(majority, members, &dropped) {
+            Outcome::Won if !is_approved => {}
             Outcome::Won => {
                 if candidate.votes.outcome(majority, members, &[]) != Outcome::Won {
                     effects.notice(Notice::ElectedWithout(dropped));

@@ -73,7 +73,7 @@ pub struct Raft {
     /// log.
     pub(super) refusing_since: Option<Term>,
     /// The member is an observer only until its log has an entry.
-    joining: bool,
+    pub(super) joining: bool,
     /// See [`Config::has_only_state`].
     pub(super) has_only_state: bool,
     /// The member is new, so its empty log is not a sign of loss and its votes count fully.
@@ -90,6 +90,11 @@ pub struct Raft {
     pub(super) rescue: Option<(usize, Time)>,
     /// Members that the meta layer has dropped, and whose votes no election waits for.
     pub(super) dropped: Vec<PeerId>,
+    /// See [`Config::assigned`].
+    pub(super) assigned: Vec<PeerId>,
+    /// The term of the log's last entry when this member last gave up on removed peers. Until the
+    /// log has a later term, no leader has said who the members are.
+    pub(super) evicted_in: Option<Term>,
     /// Removed members and the time of removal. They are not re-added automatically for a while.
     pub(super) removed: BTreeMap<PeerId, Time>,
     /// The servers that the meta group may add when they respond. Empty admits all.
@@ -137,7 +142,7 @@ impl Raft {
         let recovery = damage.map(|damage| {
             let mut lost = recovered.committed_peers.clone();
             lost.retain(|peer| *peer != config.id && !members.accounts_for(*peer));
-            Recovery::new(damage, recovered.hard_state.term, config.assigned, lost)
+            Recovery::new(damage, recovered.hard_state.term, config.assigned.clone(), lost)
         });
         let is_empty = recovered.log.last() == Position::START;
 
@@ -172,6 +177,8 @@ impl Raft {
             recovery,
             rescue: None,
             dropped: Vec::new(),
+            assigned: config.assigned,
+            evicted_in: None,
             removed: BTreeMap::new(),
             admitted: std::collections::BTreeSet::new(),
             overrun: false,
@@ -262,6 +269,10 @@ impl Raft {
             return Err(RaftError::Closed);
         }
         if index > self.applied || index <= self.log.start().index {
+            return Err(RaftError::NoSnapshot);
+        }
+        // After a restart, the members in that snapshot would hold an election by themselves.
+        if self.leader().is_none() && self.required_voters().next().is_some() {
             return Err(RaftError::NoSnapshot);
         }
         let term = self.log.term_at(index).ok_or(RaftError::NoSnapshot)?;

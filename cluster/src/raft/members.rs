@@ -114,11 +114,12 @@ impl Members {
     }
 
     /// Removes `peers` without a log entry, and drops every change after `committed` that concerns
-    /// them or `own`. If nobody is left, `own` is the only member.
+    /// them or removes `own`. If nobody is left, `own` is the only member.
     pub(super) fn evict(&mut self, peers: &[PeerId], own: PeerId, committed: Index) {
         self.changes.retain(|(at, change)| {
             let about = peer_of(change);
-            *at <= committed || about.is_none_or(|peer| peer != own && !peers.contains(&peer))
+            let removes_own = about == Some(own) && change.kind == EntryKind::RemovePeer;
+            *at <= committed || (!removes_own && about.is_none_or(|peer| !peers.contains(&peer)))
         });
         let mut state = self.at(Index(u64::MAX));
         state.peers.retain(|peer| !peers.contains(peer));

@@ -167,11 +167,12 @@ impl Raft {
             && self.guards(Safeguard::LostVotesAreInquired)
     }
 
-    /// Gives a damaged member the assigned peers, which are more reliable than its log. Include a
+    /// Sets the assigned peers, which are more reliable than a damaged or outdated log. Include a
     /// peer that is being removed until the group has committed the removal or an operator has
     /// declared the peer lost.
     pub fn assign(&mut self, peers: Vec<PeerId>, now: Time, effects: &mut Effects) {
         self.dropped.retain(|peer| !peers.contains(peer));
+        self.assigned.clone_from(&peers);
         if let Some(recovery) = &mut self.recovery {
             let removed = recovery.assigned.iter().filter(|peer| !peers.contains(peer));
             recovery.forget(&removed.copied().collect::<Vec<_>>());

@@ -489,7 +489,7 @@ impl ConsumerSet {
     }
 
     /// The position of the furthest consumer. Each needs all later messages that it takes.
-    pub(crate) fn furthest_position(&self) -> StreamSequence {
+    pub fn furthest_position(&self) -> StreamSequence {
         self.values().map(|entry| entry.consumer.recorded_position()).max().unwrap_or_default()
     }
 

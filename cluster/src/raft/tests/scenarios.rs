@@ -812,6 +812,50 @@ fn a_member_whose_addition_is_not_committed_is_evicted_too() {
     assert_eq!(group.applied(0), "a");
 }
 
+/// The first server leads alone, and is removed when it has reached only some of its new peers.
+#[test]
+fn new_peers_that_lose_their_leader_elect_the_best_log_when_all_have_voted() {
+    for (reached, added) in [(0, None), (1, None), (3, None), (3, Some(1)), (3, Some(3))] {
+        let case = format!("{reached} reached, {added:?} added");
+        let mut group = Group::new(1);
+        for others in [[0, 2, 3], [0, 1, 3], [0, 1, 2]] {
+            join(&mut group, &others);
+        }
+        group.cut.extend((1..=3).skip(reached));
+        group.propose(0, "a");
+        group.run(3 * SECOND);
+        if let Some(added) = added {
+            group.with(0, |raft, now, effects| raft.add_peer(id(added), now, effects)).unwrap();
+            group.run(SECOND);
+        }
+        group.cut.extend([2, 3]);
+        group.propose(0, "b");
+        group.run(SECOND);
+        group.stop(0);
+        group.run(10 * SECOND);
+
+        group.cut = [1].into();
+        for at in 1..=3 {
+            group.with(at, |raft, now, effects| {
+                raft.assign((1..=3).map(id).collect(), now, effects);
+                raft.stop_joining(now);
+                assert_eq!(raft.evict(&[id(0)], now, effects), Ok(vec![id(0)]), "{case}");
+            });
+        }
+        group.run(30 * SECOND);
+        assert!(!group.states().contains(&State::Leader), "{case}");
+
+        group.cut.clear();
+        group.run(60 * SECOND);
+        let leader = group.wait_for_leader();
+        group.propose(leader, "c");
+        group.run(3 * SECOND);
+        for at in 1..=3 {
+            assert_eq!(group.applied(at), if reached == 0 { "c" } else { "a,b,c" }, "{case}");
+        }
+    }
+}
+
 /// It named the dead server as its leader for good, and so refused to evict it.
 #[test]
 fn a_follower_that_may_not_campaign_forgets_a_silent_leader() {

@@ -208,8 +208,8 @@ impl Migrations {
         let Some((term, _)) = leads else {
             let removed = group.desired.iter().flat_map(|desired| &desired.removed);
             let removed: Vec<PeerId> = removed.copied().filter(|peer| !group.has(*peer)).collect();
-            let is_only_peer = group.peers == [cx.own];
-            return evict(id, asset, &removed, is_only_peer, cx);
+            let peers = group.peers.clone();
+            return evict(id, replicated, peers, &removed, replicas, cx);
         };
 
         let stream = Asset { consumer: None, ..asset.clone() };
@@ -613,27 +613,40 @@ fn finish_move(asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
 }
 
 /// Evicts peers that an operator has removed, from a group that cannot elect a leader while it
-/// counts them. Returns whether the group must be checked again.
+/// counts them. `peers` are those that stay assigned. Returns whether the group must be checked
+/// again.
 fn evict(
     id: GroupId,
-    asset: &Asset,
+    group: &Replicated,
+    peers: Vec<PeerId>,
     removed: &[PeerId],
-    is_only_peer: bool,
+    replicas: &mut Replicas,
     cx: &mut ClusterContext<'_>,
 ) -> bool {
     let Some(raft) = cx.groups.raft(id) else { return false };
-    // The source of a move leaves the members before it leaves the assignment. Several such servers
-    // would each found a group of their own.
-    let may_go_on = is_only_peer || raft.committed_members().peers.contains(&cx.own);
-    if !may_go_on || !removed.iter().any(|peer| raft.may_be_member(*peer)) {
+    if !peers.contains(&cx.own) || !removed.iter().any(|peer| raft.may_be_member(*peer)) {
         return false;
     }
-    if cx.shards.view().leader.is_some()
-        && let Some(Ok(evicted)) = cx.with_raft(id, |raft, time, effects| {
-            raft.record_dropped(removed);
-            raft.evict(removed, time, effects).inspect(|_| raft.campaign(time))
-        })
+    if cx.shards.view().leader.is_none() {
+        return true;
+    }
+
+    // While the source stays, an empty peer must not campaign: the source's log may be empty too.
+    if let Some(source) = group.source.filter(|peer| removed.contains(peer))
+        && cx.with_raft(id, |raft, time, _| raft.stop_joining(time)) == Some(true)
+        && let Some(replica) = replicas.stream_mut(id)
     {
+        replica.record_lost_source(source, cx);
+    }
+
+    let evicted = cx.with_raft(id, |raft, time, effects| {
+        // The change of the assignment may still be queued.
+        raft.assign(peers, time, effects);
+        raft.record_dropped(removed);
+        raft.evict(removed, time, effects).inspect(|_| raft.campaign(time))
+    });
+    if let Some(Ok(evicted)) = evicted {
+        let asset = &group.asset;
         let names = cx.nodes.names(&evicted);
         cx.out.log(Level::Info, &format!("JetStream cluster evicted peers [{names}] for {asset}"));
     }

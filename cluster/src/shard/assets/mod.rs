@@ -217,6 +217,8 @@ impl Assets {
             leads: None,
             is_preferred: preferred == Some(cx.own),
             prefers_other: preferred.is_some_and(|peer| peer != cx.own && cx.nodes.is_online(peer)),
+            // New peers are listed last.
+            source: preferred.or(group.peers.first().copied()),
             has_had_leader: false,
             led: LedTerm::default(),
         };

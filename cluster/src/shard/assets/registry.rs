@@ -5,7 +5,7 @@
 
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
-use crate::raft::types::Term;
+use crate::raft::types::{PeerId, Term};
 use crate::shard::api::passed_requests::LedTerm;
 use crate::shard::control::asset;
 use jetstream::shard::{AssetId, GroupId};
@@ -35,6 +35,8 @@ pub(crate) struct Replicated {
     /// Another server starts the first election. A second early candidate would split the votes
     /// when the third peer is down.
     pub prefers_other: bool,
+    /// A peer that had the asset's data when this server joined, if any had.
+    pub source: Option<PeerId>,
     pub has_had_leader: bool,
     pub led: LedTerm,
 }
@@ -163,6 +165,7 @@ mod tests {
                 leads: None,
                 is_preferred: false,
                 prefers_other: false,
+                source: None,
                 has_had_leader: false,
                 led: LedTerm::default(),
             };

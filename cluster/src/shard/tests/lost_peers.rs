@@ -141,6 +141,47 @@ fn the_destination_of_a_move_can_be_removed_at_any_step() {
     }
 }
 
+/// Whether a running server reports a problem of this kind.
+pub(crate) fn reports(cluster: &mut TestCluster, kind: Kind) -> bool {
+    (0..cluster.servers()).any(|at| cluster.runs(at) && cluster.findings(at).contains(&kind))
+}
+
+/// Begins to move the only replica of `S`, or to scale it up. Returns four servers and the source.
+fn begin_copy(moves: bool) -> (TestCluster, usize) {
+    let mut cluster = with_messages(TestCluster::new(4), replicas(1));
+    let source = cluster.leading("S");
+    cluster.make_meta_leader((source + 2) % 4);
+    let destination = format!("s{}", (source + 1) % 4);
+    cluster.begin_edit(if moves { placed_in(&destination) } else { replicas(3) });
+    (cluster, source)
+}
+
+/// Kills a server and removes it.
+pub(crate) fn lose(cluster: &mut TestCluster, server: usize) {
+    cluster.kill(server, false);
+    cluster.seconds(2);
+    assert_has!(dismiss(cluster, "SERVER.REMOVE", server), { "success": true });
+}
+
+/// The new peers waited for their first entry, and never campaigned.
+#[test]
+fn a_stream_starts_empty_if_its_source_is_removed_before_it_has_sent_an_entry() {
+    for moves in [false, true] {
+        let (mut cluster, source) = begin_copy(moves);
+        cluster.mute(&["$NRG.AE.S-"]);
+        cluster.seconds(5);
+        lose(&mut cluster, source);
+        cluster.mute(&[]);
+        cluster.converge();
+        assert!(reports(&mut cluster, Kind::StreamEmptied), "{}", cluster.log());
+
+        // The consumer's state has arrived.
+        cluster.fill(10..12);
+        assert_eq!(cluster.content("S"), numbers(10..12), "moves: {moves}");
+        assert_eq!(cluster.consume("c", 5), numbers(10..12), "moves: {moves}");
+    }
+}
+
 /// The stream started empty under its old creation time. So the removed peer took its files for a
 /// replica, and fetched only what lay beyond them.
 #[test]

@@ -49,6 +49,9 @@ const NEW_FOR: Time = Time::from_secs(2);
 /// How long a new leader waits for the meta leader before it expires messages by the age it has.
 const AWAIT_META_HEARTBEATS: u32 = 5;
 
+/// No stream has reached this sequence, but a client may ask a consumer to start there.
+const MAX_SKIPPED: u64 = 1 << 56;
+
 /// This server's replica of a stream.
 #[derive(Default)]
 pub(crate) struct StreamReplica {
@@ -73,6 +76,8 @@ pub(crate) struct StreamReplica {
     new_until: Time,
     /// The stream had several peers before this server started, so some log should have entries.
     expects_history: bool,
+    /// The peer that was removed before this new replica got an entry from it.
+    lost_source: Option<PeerId>,
 }
 
 impl StreamReplica {
@@ -241,6 +246,7 @@ impl StreamReplica {
                 // Somebody must answer direct gets if it steps down at once.
                 self.new_until = Time::ZERO;
                 self.report_if_emptied(cx);
+                self.skip_consumed(cx);
                 self.start_leading(term, cx);
                 cx.out.subscribe(system, self.id.client(), &self.sync, None, Target::Cluster);
                 let text = format!("JetStream cluster new stream leader for {}", self.label());
@@ -268,6 +274,38 @@ impl StreamReplica {
         }
     }
 
+    /// Records that the peer which was to fill this new replica is removed.
+    pub(crate) fn record_lost_source(&mut self, source: PeerId, cx: &mut ClusterContext<'_>) {
+        self.lost_source = Some(source);
+        if let Some(stream) = cx.engine.replica(self.stream) {
+            stream.set_emptied(cx.now);
+        }
+    }
+
+    /// Has a stream that starts empty without its source go on after its consumers. Their state may
+    /// have arrived, and they would pass over as many new messages. A mirror refills instead.
+    fn skip_consumed(&mut self, cx: &mut ClusterContext<'_>) {
+        let has_new_log = |raft: &Raft| raft.is_of_current_term(Index(1));
+        if self.lost_source.is_none()
+            || !cx.groups.raft(self.id).is_some_and(has_new_log)
+            || !cx.engine.can_apply(self.stream)
+        {
+            return;
+        }
+        let Some(entry) = cx.engine.entry(self.stream) else { return };
+        let consumed = entry.consumers().furthest_position().get().min(MAX_SKIPPED);
+        let Some(stream) = cx.engine.replica(self.stream) else { return };
+        if stream.config().mirror.is_some() {
+            return;
+        }
+
+        let skipped = stream.fill_gap(1, consumed, cx.now);
+        cx.with_stream(self.stream, StreamEntry::end_applying);
+        if let Err(error) = skipped {
+            self.store_failed(&error, cx);
+        }
+    }
+
     /// Reports a stream that has lost all its replicas. Only then is an old stream's leader elected
     /// with an empty log and an unused store. A stream in memory is expected to start empty.
     fn report_if_emptied(&self, cx: &mut ClusterContext<'_>) {
@@ -277,12 +315,15 @@ impl StreamReplica {
             config.storage == StorageType::File
                 && stream.last_sequence().get() < config.first_seq.max(1)
         };
-        if self.expects_history
+        if (self.expects_history || self.lost_source.is_some())
             && cx.groups.raft(self.id).is_some_and(has_new_log)
             && cx.engine.stream(self.stream).is_some_and(has_new_files)
         {
             let servers = cx.nodes.names(cx.groups.peers(self.id));
-            let cause = format!("Its files were missing on {servers}.");
+            let cause = match self.lost_source {
+                Some(source) => format!("Its messages were only on {}.", cx.nodes.names(&[source])),
+                None => format!("Its files were missing on {servers}."),
+            };
             let text = format!("JetStream stream {} starts empty. {cause}", self.label());
             cx.out.log(Level::Warn, &text);
             emptied::record(self.stream, cause, cx);
@@ -634,6 +675,7 @@ mod tests {
             read_failure: None,
             new_until: Time::ZERO,
             expects_history: false,
+            lost_source: None,
         };
         let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));
         assert_eq!(serves(&replica), (false, false));
