@@ -46,12 +46,13 @@ struct Incident {
 struct SavedLoss {
     cause: String,
     time: Timestamp,
-    /// The [`acceptance`] at that time, which is that of an earlier loss.
+    /// The [`loss_acceptance`] at that time, which is that of an earlier loss.
     accepted: Option<String>,
 }
 
-/// The value of [`LOSS_ACCEPTED`]. It is hashed, because a [`SavedLoss`] is not encrypted.
-fn acceptance(config: &StreamConfig) -> Option<String> {
+/// The value of `loss_accepted` in a stream's metadata. It is hashed, because a saved loss is not
+/// encrypted.
+pub fn loss_acceptance(config: &StreamConfig) -> Option<String> {
     config.metadata.get(LOSS_ACCEPTED).map(short_hash)
 }
 
@@ -152,8 +153,11 @@ impl Stream {
 
     /// Encodes a loss that has just happened, for [`Stream::recall_loss`].
     pub fn encode_loss(&self, cause: &str, now: Timestamp) -> Vec<u8> {
-        let loss =
-            SavedLoss { cause: cause.to_owned(), time: now, accepted: acceptance(&self.config) };
+        let loss = SavedLoss {
+            cause: cause.to_owned(),
+            time: now,
+            accepted: loss_acceptance(&self.config),
+        };
         serde_json::json!(loss).to_string().into_bytes()
     }
 
@@ -163,7 +167,7 @@ impl Stream {
     /// `saved` is damaged.
     pub fn recall_loss(&mut self, kind: Kind, saved: &[u8], now: Timestamp) -> std::io::Result<()> {
         let loss: SavedLoss = serde_json::from_slice(saved)?;
-        let accepted = acceptance(&self.config);
+        let accepted = loss_acceptance(&self.config);
         let is_accepted = accepted.is_some() && accepted != loss.accepted;
         let left = DAMAGE_KEPT.saturating_sub(now.saturating_since(loss.time));
         if !is_accepted && !left.is_zero() {

@@ -60,6 +60,7 @@ pub use check::{Proposal, Refusal};
 pub use context::StreamContext;
 pub use dedupe::RemovedId;
 pub use direct_get::{DirectGet, GetRequest, Reading};
+pub use incidents::loss_acceptance;
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use reach::Reach;
 pub use removal::{LARGE, PurgedStore};

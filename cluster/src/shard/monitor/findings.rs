@@ -126,6 +126,12 @@ fn replica_finding(view: ClusterView<'_>, id: StreamId) -> Option<Finding> {
 
     let finding = if let Some(error) = replica.failure() {
         Finding::new(Kind::StreamDegraded, format!("Stopped: {own}.")).with_detail(error)
+    } else if let Some((first, last)) = replica.missing_everywhere() {
+        let cause = format!(
+            "No replica has its messages from {first} to {last}. Put their files back, or accept \
+             the loss."
+        );
+        Finding::new(Kind::StreamUnavailable, cause)
     } else if stream.lost().is_some() {
         Finding::new(Kind::StreamDegraded, format!("Repairing damaged messages: {own}."))
     } else {

@@ -244,6 +244,11 @@ impl Check<'_> {
             ));
         }
 
+        if let Some((first, last)) = replica.missing_everywhere() {
+            return Some(format!(
+                "stream catching up: no replica has the messages from {first} to {last}"
+            ));
+        }
         if replica.is_catching_up() || replica.awaits_snapshot() {
             return Some("stream catching up".to_owned());
         }

@@ -106,11 +106,10 @@ impl CatchupSenders {
     ) {
         let Ok(request) = serde_json::from_slice::<SyncRequest>(&message.payload) else { return };
         let is_direct = subject.starts_with(repair::PREFIX);
-        let is_repair = is_direct && !request.removed_ids;
+        let is_repair = is_direct && request.is_repair();
         let found = streams.iter_mut().find(|(_, replica)| replica.serves(subject, &request.group));
         let Some((&group, replica)) = found else { return };
-        // After a power loss, only the leader's store is fit to be copied.
-        if message.reply.is_empty() || (is_direct && !is_repair && replica.recovers_from_loss()) {
+        if message.reply.is_empty() {
             return;
         }
 
@@ -118,13 +117,20 @@ impl CatchupSenders {
         let stored = stream.map(|stream| stream.position().min(stream.last_sequence()));
         let ids = stream.filter(|_| request.removed_ids).map_or(0..0, Stream::id_positions);
         let applied = cx.groups.raft(group).map_or(0, |raft| raft.progress().1.0);
+        let wanted = StreamSequence::new(request.last_seq);
+        let mut last = (stored >= Some(wanted) && applied >= request.min_applied).then_some(wanted);
+        if is_direct && !is_repair {
+            // After a power loss, only the leader's store is fit to be copied.
+            let is_fit = !replica.recovers_from_loss();
+            last = last.or_else(|| replica.fetched_part(&request, cx)).filter(|_| is_fit);
+        }
         // The replica asks again.
-        if stored < Some(request.last_seq.into()) || applied < request.min_applied {
-            if is_repair {
-                replica.decline_repair(&request, &message.reply, cx);
+        let Some(last) = last else {
+            if is_direct {
+                replica.decline(&request, &message.reply, cx);
             }
             return;
-        }
+        };
 
         let is_earlier =
             |served: &CatchupSender| served.group == group && served.peer == request.peer;
@@ -142,7 +148,7 @@ impl CatchupSenders {
             peer: request.peer,
             inbox: message.reply.clone(),
             next: StreamSequence::new(request.first_seq.max(1)),
-            last: StreamSequence::new(request.last_seq),
+            last,
             takes_ranges: request.delete_ranges,
             takes_headers: request.state_headers,
             ids,
@@ -443,6 +449,7 @@ mod tests {
     use crate::shard::Settings;
     use crate::shard::meta::membership::REFILLING_SUBJECT;
     use crate::shard::tests::balancing::slow;
+    use crate::shard::tests::lost_peers::stored_on;
     use crate::shard::tests::operator::assert_has;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::TestCluster;
@@ -509,12 +516,6 @@ mod tests {
             let client = request_catch_up(&mut cluster, request(1, applied));
             assert_eq!(cluster.take(client).len(), entries);
         }
-    }
-
-    fn stored_on(cluster: &TestCluster, server: usize) -> u64 {
-        let engine = cluster.running(server).engine();
-        let stream = engine.hosted("A", "S").and_then(|id| engine.stream(id));
-        stream.map_or(0, |stream| stream.last_sequence().get())
     }
 
     fn begin_refill(cluster: &mut TestCluster, server: usize) {

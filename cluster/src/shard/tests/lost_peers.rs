@@ -1,4 +1,4 @@
-//! Streams whose new peer dies during a change, or that lose all their peers.
+//! Streams whose source or new peer dies during a change, or that lose all their peers.
 
 use super::membership::dismiss;
 use super::moves::with_messages;
@@ -9,6 +9,7 @@ use super::script::numbers;
 use super::test_cluster::TestCluster;
 use jetstream::problem::Kind;
 use serde_json::json;
+use std::time::Duration;
 
 /// Three servers, and the one that has the only replica of `S` and its consumer.
 fn unreplicated() -> (TestCluster, usize) {
@@ -179,6 +180,66 @@ fn a_stream_starts_empty_if_its_source_is_removed_before_it_has_sent_an_entry() 
         cluster.fill(10..12);
         assert_eq!(cluster.content("S"), numbers(10..12), "moves: {moves}");
         assert_eq!(cluster.consume("c", 5), numbers(10..12), "moves: {moves}");
+    }
+}
+
+/// The last sequence of `S` on a running server.
+pub(crate) fn stored_on(cluster: &TestCluster, server: usize) -> u64 {
+    let engine = cluster.running(server).engine();
+    let stream = engine.hosted("A", "S").and_then(|id| engine.stream(id));
+    stream.map_or(0, |stream| stream.last_sequence().get())
+}
+
+/// Kills the source of a copy after so many changes of the assignment and of what the other servers
+/// have, and then removes it. If the copy `stalls`, they get the log but no messages. Returns false
+/// if the change has ended or stopped before that step.
+fn lose_source_after(steps: usize, moves: bool, stalls: bool) -> bool {
+    println!("{steps} steps, moves: {moves}, stalls: {stalls}");
+    let (mut cluster, source) = begin_copy(moves);
+    if stalls {
+        cluster.mute(&["$JSC.SYNC."]);
+    }
+    let others = [1, 2, 3].map(|n| (source + n) % 4);
+    let stage = |cluster: &TestCluster| {
+        let replicas = others.map(|server| {
+            let raft = cluster.raft_of(server, "S")?;
+            Some((raft.last(), raft.committed_members(), stored_on(cluster, server)))
+        });
+        (cluster.assignment("S").group, replicas)
+    };
+    for _ in 0..steps {
+        let before = stage(&cluster);
+        let end = cluster.now.saturating_add(Duration::from_secs(2));
+        cluster.run_until(|cluster| stage(cluster) != before || cluster.now >= end);
+        if cluster.now >= end || cluster.assignment("S").group.desired.is_none() {
+            return false;
+        }
+    }
+
+    lose(&mut cluster, source);
+    let copied = others.iter().map(|server| stored_on(&cluster, *server)).max();
+    cluster.mute(&[]);
+    cluster.seconds(20);
+    cluster.converge();
+    let kept = cluster.content("S");
+    assert_eq!(kept, numbers(0..kept.len()));
+    assert!(copied != Some(10) || kept.len() == 10, "{}", cluster.log());
+    let is_reported =
+        reports(&mut cluster, Kind::MessagesLost) || reports(&mut cluster, Kind::StreamEmptied);
+    assert_eq!(is_reported, kept.len() < 10, "{}", cluster.log());
+
+    cluster.fill(10..11);
+    assert!(cluster.consume("c", 11).ends_with(&numbers(10..11)), "{}", cluster.log());
+    true
+}
+
+/// The new peers waited for an election or for a catch-up that only the source could give them.
+#[test]
+#[ignore = "long"]
+fn the_source_of_a_move_or_a_scale_up_can_be_removed_at_any_step() {
+    for (moves, stalls) in [(false, false), (false, true), (true, false), (true, true)] {
+        let end = (1..100).find(|steps| !lose_source_after(*steps, moves, stalls));
+        assert!(end > Some(4), "{end:?}");
     }
 }
 

@@ -23,7 +23,7 @@ pub(crate) mod inspection;
 mod job_cost;
 pub(crate) mod large_streams;
 mod limits;
-mod lost_peers;
+pub(crate) mod lost_peers;
 mod markers;
 pub(crate) mod membership;
 mod messages;

@@ -6,7 +6,8 @@
 //! replica applies no log entries meanwhile. Stored messages survive a restart, after which the
 //! replica asks for the rest.
 //!
-//! The leader's side is [`crate::shard::replica::catchup_sender`].
+//! The leader's side is [`crate::shard::replica::catchup_sender`]. Without a leader, see
+//! [`super::unserved`].
 //!
 //! Invariants:
 //! * A replica has at most one open request, and takes messages only from that request's inbox.
@@ -16,7 +17,8 @@
 
 use super::StreamReplica;
 use super::apply::{StoreJob, awaits_blocks};
-use super::repair::{self, Repair};
+use super::repair::{self, Repair, Unfetched};
+use super::unserved::Unserved;
 use crate::entries::stream::StreamOp;
 use crate::raft::Time;
 use crate::raft::types::{Index, PeerId};
@@ -83,6 +85,8 @@ pub(crate) struct CatchUp {
     /// A peer that has asked for a repair since the last request. It gets the next one if nobody
     /// leads.
     pub(super) damaged_peer: Option<PeerId>,
+    /// Set while all peers can be reached, and none serves as the leader.
+    pub(super) unserved: Option<Unserved>,
     /// Messages received but not yet stored.
     messages: VecDeque<Incoming>,
     bytes: usize,
@@ -103,6 +107,11 @@ impl CatchUp {
         !self.messages.is_empty() || self.has_job
     }
 
+    /// Like [`CatchUp::has_messages`], but the mere end of a reply does not count.
+    pub(super) fn has_entries(&self) -> bool {
+        self.messages.iter().any(|it| !it.payload.is_empty()) || self.has_job
+    }
+
     /// Whether it can go on without hearing from a peer.
     pub(super) fn has_work(&self) -> bool {
         self.has_messages() || self.is_alone
@@ -110,6 +119,12 @@ impl CatchUp {
 
     pub(super) fn is_repair(&self) -> bool {
         self.repair.is_some()
+    }
+
+    /// The peer that gets the next request if no leader takes it.
+    fn next_source(&mut self, now: Time) -> Option<PeerId> {
+        let damaged = self.damaged_peer.take();
+        self.unserved.as_mut().map_or(damaged, |it| it.ask_next(damaged, now))
     }
 
     /// The leader's positions in its sources, if the next message, which decodes to `op`, ends the
@@ -153,6 +168,13 @@ pub(crate) struct SyncRequest {
     /// Our extension: readers wait for these messages, so no rate applies.
     #[serde(default)]
     pub urgent: bool,
+}
+
+impl SyncRequest {
+    /// Whether a direct request, which only our servers send, is for a repair.
+    pub(crate) fn is_repair(&self) -> bool {
+        !self.removed_ids
+    }
 }
 
 impl StreamReplica {
@@ -200,11 +222,19 @@ impl StreamReplica {
         catch_up.repair.is_some() || consumers.any(|it| it.group.peers == [cx.own])
     }
 
+    /// Whether another server leads and takes requests. One that is elected while it lacks messages
+    /// does not subscribe.
+    pub(super) fn is_served(&self, cx: &ClusterContext<'_>) -> bool {
+        self.leader.is_some_and(|leader| leader != cx.own)
+            && cx.out.has_interest(&cx.settings.system_account, self.sync.as_bytes())
+    }
+
     /// Asks the leader for what is still missing, with a new inbox: late messages of an earlier
     /// request would be out of order.
     pub(super) fn request_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
         self.close_inbox(cx);
         let is_urgent = self.is_catch_up_urgent(cx);
+        let is_served = self.is_served(cx);
         let others = self.repair_peers(cx);
         let is_alone = others.as_ref().is_some_and(Vec::is_empty);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
@@ -232,8 +262,6 @@ impl StreamReplica {
 
         let system = &cx.settings.system_account;
         let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
-        // One that is elected while it lacks messages does not subscribe.
-        let is_served = has_leader && cx.out.has_interest(system, self.sync.as_bytes());
         let mut subject = self.sync.clone();
         if let Some(repair) = &mut catch_up.repair {
             let Some((first, last)) = repair::wanted(stream, !catch_up.last.is_zero()) else {
@@ -253,8 +281,7 @@ impl StreamReplica {
             });
 
             // The leader is asked first, then the peers in the order of their ids.
-            let peers = || peers.iter().copied();
-            let next = peers().filter(|peer| Some(*peer) > repair.peer).min().or(peers().min());
+            let next = repair::next_peer(&peers, repair.peer);
             let leader = self.leader.filter(|leader| *leader != cx.own && repair.peer.is_none());
             repair.ask(leader.or(next));
             if repair.peer.is_none() && self.leads.is_some() {
@@ -266,7 +293,7 @@ impl StreamReplica {
                 subject = repair::subject(peer);
                 request.group = self.group.clone();
             }
-        } else if let Some(peer) = catch_up.damaged_peer.take().filter(|_| !is_served) {
+        } else if let Some(peer) = catch_up.next_source(cx.time).filter(|_| !is_served) {
             subject = repair::subject(peer);
             request.group = self.group.clone();
         } else if !has_leader {
@@ -293,13 +320,21 @@ impl StreamReplica {
             self.progress.catch_up.as_mut().filter(|it| it.bytes < MAX_KEPT_BYTES)
         {
             catch_up.due = now + STALLED_AFTER;
+            if !catch_up.is_repair()
+                && let Some(unfetched) = Unfetched::decode(&message.payload, now)
+            {
+                if let Some(unserved) = &mut catch_up.unserved {
+                    unserved.declined(unfetched);
+                }
+                return;
+            }
             catch_up.bytes += message.payload.len() + OVERHEAD;
             catch_up.messages.push_back(message.clone());
         }
     }
 
     /// Ends the current request of a catch-up; the next one follows soon.
-    fn close_inbox(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(super) fn close_inbox(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         catch_up.messages = VecDeque::new();
         catch_up.bytes = 0;
@@ -511,10 +546,11 @@ impl StreamReplica {
     /// Logs the progress of a long catch-up, and repeats the request of one that has stalled, or
     /// whose urgency has changed.
     pub(in crate::shard::replica) fn check_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
+        let returns_to_leader = self.check_unserved(cx);
         let is_urgent = self.is_catch_up_urgent(cx);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         // A Go leader keeps to no rate.
-        let changes_pace = is_urgent != catch_up.is_urgent
+        let changes_pace = (returns_to_leader || is_urgent != catch_up.is_urgent)
             && !catch_up.has_job
             && self.leader.is_some_and(|leader| cx.has_extensions(leader));
         let is_due = changes_pace || (catch_up.due <= cx.time && !catch_up.has_messages());

@@ -6,13 +6,14 @@
 //!
 //! Invariant: a replica reaches no other one. It reports itself consistent only while it has
 //! replayed its log and lacks no message. How it applies entries is in [`apply`], and how it
-//! fetches messages in [`catchup`] and [`repair`].
+//! fetches messages in [`catchup`], [`unserved`] and [`repair`].
 
 mod apply;
 pub(super) mod catchup;
 mod power_loss;
 pub(super) mod read_failure;
 pub(crate) mod repair;
+mod unserved;
 
 use super::checks;
 use super::compaction::PendingSnapshot;

@@ -83,13 +83,13 @@ pub(crate) struct Repair {
     /// The peers that have lost a sequence too.
     also_lost: BTreeMap<StreamSequence, BTreeSet<PeerId>>,
     /// What the peers that catch up have yet to fetch.
-    unfetched: BTreeMap<PeerId, Unfetched>,
+    unfetched: UnfetchedByPeer,
     pub restored: u64,
     unrecoverable: u64,
 }
 
 /// A peer's last [`UNFETCHED`].
-struct Unfetched {
+pub(super) struct Unfetched {
     first: u64,
     last: u64,
     expires: Time,
@@ -100,7 +100,7 @@ impl Unfetched {
         [&[UNFETCHED][..], &first.to_le_bytes(), &last.to_le_bytes()].concat().into()
     }
 
-    fn decode(payload: &[u8], now: Time) -> Option<Unfetched> {
+    pub(super) fn decode(payload: &[u8], now: Time) -> Option<Unfetched> {
         let [UNFETCHED, range @ ..] = payload else { return None };
         let (first, last) = range.split_first_chunk::<8>()?;
         Some(Unfetched {
@@ -109,6 +109,44 @@ impl Unfetched {
             expires: now + UNFETCHED_FOR,
         })
     }
+}
+
+/// What each peer has last said that it has yet to fetch.
+#[derive(Default)]
+pub(super) struct UnfetchedByPeer(BTreeMap<PeerId, Unfetched>);
+
+impl UnfetchedByPeer {
+    pub(super) fn insert(&mut self, peer: PeerId, unfetched: Unfetched) {
+        self.0.insert(peer, unfetched);
+    }
+
+    /// Drops the reply of a peer that is asked again: it is silent while it stores what it has
+    /// fetched.
+    pub(super) fn forget(&mut self, peer: Option<PeerId>) {
+        self.0.retain(|other, _| Some(*other) != peer);
+    }
+
+    pub(super) fn expire(&mut self, now: Time) {
+        self.0.retain(|_, it| now < it.expires);
+    }
+
+    /// Whether all `peers` have yet to fetch all sequences from `first` to `last`.
+    pub(super) fn covers(&self, peers: &[PeerId], first: u64, last: u64) -> bool {
+        self.common_to(peers).is_some_and(|(from, to)| from <= first && last <= to)
+    }
+
+    /// The first and the last sequence that all `peers` have yet to fetch: without peers, any.
+    fn common_to(&self, peers: &[PeerId]) -> Option<(u64, u64)> {
+        peers.iter().try_fold((0_u64, u64::MAX), |(first, last), peer| {
+            self.0.get(peer).map(|it| (first.max(it.first), last.min(it.last)))
+        })
+    }
+}
+
+/// The peer whose turn comes after that of `last`, in the order of their ids.
+pub(super) fn next_peer(peers: &[PeerId], last: Option<PeerId>) -> Option<PeerId> {
+    let peers = || peers.iter().copied();
+    peers().filter(|peer| Some(*peer) > last).min().or(peers().min())
 }
 
 /// The subject on which a follower receives repair requests.
@@ -134,11 +172,10 @@ pub(crate) fn wanted(
 }
 
 impl Repair {
-    /// Records who gets the next request. Its last reply no longer counts: a peer is silent while
-    /// it stores what it has fetched.
+    /// Records who gets the next request.
     pub(super) fn ask(&mut self, peer: Option<PeerId>) {
         self.peer = peer;
-        self.unfetched.retain(|other, _| Some(*other) != peer);
+        self.unfetched.forget(peer);
     }
 
     /// Decodes what the peer has sent, and gives up what none of the `others` can supply, if they
@@ -152,7 +189,7 @@ impl Repair {
         now: Time,
     ) -> Repairs {
         let sender = self.peer;
-        self.unfetched.retain(|_, it| now < it.expires);
+        self.unfetched.expire(now);
 
         let mut messages = Vec::new();
         let mut gone = Vec::new();
@@ -186,7 +223,7 @@ impl Repair {
 
         let mut repairs = Repairs { messages, gone, positions: None };
         if repairs.is_empty()
-            && let Some((first, last)) = others.and_then(|all| self.unfetched_by_all(all))
+            && let Some((first, last)) = others.and_then(|all| self.unfetched.common_to(all))
         {
             let last = if is_up_to_date { last } else { last.min(stream.position().get()) };
             let lost = stream.store().lost_between(first, last);
@@ -201,14 +238,7 @@ impl Repair {
     /// Whether a peer has said that it cannot supply a message.
     fn lacks(&self, peer: PeerId, sequence: u64) -> bool {
         self.also_lost.get(&StreamSequence::new(sequence)).is_some_and(|it| it.contains(&peer))
-            || self.unfetched.get(&peer).is_some_and(|it| (it.first..=it.last).contains(&sequence))
-    }
-
-    /// The first and the last sequence that all `peers` have yet to fetch: without peers, any.
-    fn unfetched_by_all(&self, peers: &[PeerId]) -> Option<(u64, u64)> {
-        peers.iter().try_fold((0_u64, u64::MAX), |(first, last), peer| {
-            self.unfetched.get(peer).map(|it| (first.max(it.first), last.min(it.last)))
-        })
+            || self.unfetched.covers(&[peer], sequence, sequence)
     }
 }
 
@@ -218,6 +248,11 @@ impl StreamReplica {
         if !self.progress.catch_up.as_ref()?.is_repair() {
             return None;
         }
+        self.other_peers(cx)
+    }
+
+    /// The other servers that may have messages of the stream; `None` without an open log.
+    pub(super) fn other_peers(&self, cx: &ClusterContext<'_>) -> Option<Vec<PeerId>> {
         let raft = cx.groups.raft(self.id)?;
         let group = &cx.meta.assignments().stream(&self.account, &self.name)?.assignment.group;
 
@@ -233,17 +268,20 @@ impl StreamReplica {
         Some(peers)
     }
 
-    /// Replies to a request for a repair that this replica is too far behind to serve, if it waits
-    /// for a peer itself.
-    pub(in crate::shard::replica) fn decline_repair(
+    /// Replies to a direct request that this replica is too far behind to serve, if it waits for a
+    /// peer itself.
+    pub(in crate::shard::replica) fn decline(
         &mut self,
         request: &SyncRequest,
         inbox: &[u8],
         cx: &mut ClusterContext<'_>,
     ) {
+        if !request.is_repair() && !self.is_unserved(cx) {
+            return;
+        }
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         // The wanted messages may be among those that it is about to store.
-        if catch_up.has_messages() || !cx.engine.can_apply(self.stream) {
+        if catch_up.has_entries() || !cx.engine.can_apply(self.stream) {
             return;
         }
         let Some(stream) = cx.engine.replica(self.stream) else { return };
@@ -254,7 +292,9 @@ impl StreamReplica {
             let lost = stream.store().lost_between(request.first_seq, last);
             lost.into_iter().map(StreamSequence::new).map(also_lost).collect()
         } else {
-            catch_up.damaged_peer = peer_of(&request.peer);
+            if request.is_repair() {
+                catch_up.damaged_peer = peer_of(&request.peer);
+            }
             vec![Unfetched::encode(stream.last_sequence().next().get(), catch_up.last.get())]
         };
         replies.push(Bytes::new());

@@ -1,0 +1,248 @@
+//! A catch-up that no leader serves, although all peers run: each may wait for the same messages.
+//!
+//! The replica then asks its peers in turn, as a [`repair`] does. Each sends the part that it has,
+//! or says what it has yet to fetch. So all get the longest copy, and learn that nobody has the rest.
+//!
+//! Invariant: messages are given up only when every other member or assigned peer has yet to fetch
+//! them too, and no files can come back: the stream is in memory, or an operator has removed a peer
+//! or accepted the loss. Once the stream has gone on, its snapshots would empty such files.
+
+use super::StreamReplica;
+use super::catchup::SyncRequest;
+use super::repair::{self, Unfetched, UnfetchedByPeer};
+use crate::entries::stream::StreamOp;
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use crate::shard::ClusterContext;
+use crate::shard::replica::checks;
+use jetstream::config::StorageType;
+use jetstream::problem::Kind;
+use jetstream::shard::{Incoming, Level};
+use jetstream::stream::loss_acceptance;
+use jetstream::types::StreamSequence;
+
+/// How long a replica waits for a leader before it asks its peers: longer than an election timeout.
+const ASK_PEERS_AFTER: Time = Time::from_secs(10);
+
+/// The state of a catch-up without a leader; see the module.
+#[derive(Default)]
+pub(super) struct Unserved {
+    /// When the replica begins to ask its peers.
+    asks_from: Time,
+    peers: Vec<PeerId>,
+    /// The peer that was asked last.
+    asked: Option<PeerId>,
+    unfetched: UnfetchedByPeer,
+    loss: Option<Loss>,
+}
+
+/// Messages that no replica has.
+struct Loss {
+    first: u64,
+    last: u64,
+    /// The [`loss_acceptance`] when that became known, which is that of an earlier loss.
+    earlier: Option<String>,
+    consent: Option<Consent>,
+}
+
+/// Why a stream may go on without messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Consent {
+    /// They were in memory, or on a peer that an operator has removed.
+    Implied,
+    /// An operator has accepted this very loss, so it is no problem to report.
+    Given,
+}
+
+impl Unserved {
+    /// Chooses who gets the next request: `preferred`, or else the peer whose turn it is. A replica
+    /// that waits for the operator leaves the shard's requests to other streams.
+    pub(super) fn ask_next(&mut self, preferred: Option<PeerId>, now: Time) -> Option<PeerId> {
+        let asks =
+            self.asks_from <= now && self.loss.as_ref().is_none_or(|it| it.consent.is_some());
+        self.asked = preferred.or(repair::next_peer(&self.peers, self.asked).filter(|_| asks));
+        self.unfetched.forget(self.asked);
+        self.asked
+    }
+
+    /// Records the reply of the peer that was asked.
+    pub(super) fn declined(&mut self, unfetched: Unfetched) {
+        if let Some(peer) = self.asked {
+            self.unfetched.insert(peer, unfetched);
+        }
+    }
+}
+
+impl StreamReplica {
+    /// Whether the replica waits for a catch-up that no leader serves.
+    pub(super) fn is_unserved(&self, cx: &ClusterContext<'_>) -> bool {
+        self.progress.catch_up.as_ref().is_some_and(|it| !it.is_repair())
+            && self.failure.is_none()
+            && !self.is_served(cx)
+    }
+
+    /// The first and the last sequence that the replica waits for, if no peer has them either.
+    pub(crate) fn missing_everywhere(&self) -> Option<(u64, u64)> {
+        let loss = self.progress.catch_up.as_ref()?.unserved.as_ref()?.loss.as_ref()?;
+        Some((loss.first, loss.last))
+    }
+
+    /// The last sequence of a peer's request that this replica can send during its own catch-up.
+    pub(in crate::shard::replica) fn fetched_part(
+        &self,
+        request: &SyncRequest,
+        cx: &ClusterContext<'_>,
+    ) -> Option<StreamSequence> {
+        // An event may bring a snapshot that the log has, and the store has yet to follow.
+        if !self.is_unserved(cx) || cx.groups.has_events() {
+            return None;
+        }
+        // A snapshot counts as applied only after its catch-up, but its removals come first.
+        let raft = cx.groups.raft(self.id)?;
+        let followed = raft.progress().1.max(raft.log_start().index);
+        let last = cx.engine.stream(self.stream)?.last_sequence().get().min(request.last_seq);
+        (followed.0 >= request.min_applied && last >= request.first_seq)
+            .then(|| StreamSequence::new(last))
+    }
+
+    /// The periodic part. Returns whether the replica has stopped asking its peers, which keep to no
+    /// rate.
+    pub(super) fn check_unserved(&mut self, cx: &mut ClusterContext<'_>) -> bool {
+        let peers = if self.is_unserved(cx) { self.other_peers(cx) } else { None };
+        let peers = peers.filter(|all| all.iter().all(|peer| cx.has_extensions(*peer)));
+        let Some(catch_up) = &mut self.progress.catch_up else { return false };
+        let Some(peers) = peers else {
+            return catch_up.unserved.take().is_some_and(|it| it.asks_from <= cx.time);
+        };
+
+        let asks_from = cx.time + ASK_PEERS_AFTER;
+        let unserved =
+            catch_up.unserved.get_or_insert_with(|| Unserved { asks_from, ..Unserved::default() });
+        unserved.peers = peers;
+        unserved.unfetched.expire(cx.time);
+
+        // An outdated assignment may leave out a peer that has the messages.
+        if unserved.asks_from <= cx.time
+            && !catch_up.has_entries()
+            && checks::trusts_assignments(false, cx)
+            && let Some((first, last, consent)) = self.review_loss(cx)
+        {
+            self.give_up(first, last, consent, cx);
+        }
+        false
+    }
+
+    /// Records whether no peer has the rest of the catch-up. Returns its first and last sequence if
+    /// it is to be given up now.
+    fn review_loss(&mut self, cx: &ClusterContext<'_>) -> Option<(u64, u64, Consent)> {
+        let assignment = &cx.meta.assignments().stream(&self.account, &self.name)?.assignment;
+        let config = &assignment.stream.config;
+        let catch_up = self.progress.catch_up.as_mut()?;
+        let first = cx.engine.stream(self.stream)?.last_sequence().next().get();
+        let last = catch_up.last.get();
+        let unserved = catch_up.unserved.as_mut()?;
+
+        let is_missing = first <= last && unserved.unfetched.covers(&unserved.peers, first, last);
+        let accepted = loss_acceptance(config);
+        if is_missing && unserved.loss.is_none() {
+            unserved.loss = Some(Loss { first, last, earlier: accepted.clone(), consent: None });
+        }
+
+        let loss = unserved.loss.as_mut()?;
+        let is_implied = config.storage == StorageType::Memory
+            || assignment.group.desired.as_ref().is_some_and(|it| !it.removed.is_empty());
+        loss.consent = if accepted.is_some() && accepted != loss.earlier {
+            Some(Consent::Given)
+        } else {
+            is_implied.then_some(Consent::Implied)
+        };
+        loss.consent.filter(|_| is_missing).map(|consent| (first, last, consent))
+    }
+
+    /// Ends the catch-up with a gap, as a leader would that has removed these messages.
+    fn give_up(&mut self, first: u64, last: u64, consent: Consent, cx: &mut ClusterContext<'_>) {
+        let gap = StreamOp::Gap { first, count: (last - first).saturating_add(1) };
+        let payload = match gap.encode() {
+            Ok(payload) => payload,
+            Err(error) => return self.fail(error.to_string(), cx),
+        };
+        self.close_inbox(cx);
+        self.catch_up_received(&Incoming { payload, ..Incoming::default() }, cx.time);
+
+        let cause = format!("No replica has its messages from {first} to {last}.");
+        let text = format!("JetStream stream {} goes on after a loss. {cause}", self.label());
+        cx.out.log(Level::Error, &text);
+        if consent == Consent::Implied {
+            cx.record_damage(self.stream, Kind::MessagesLost, cause);
+        }
+        if cx.groups.raft(self.id).is_some_and(|raft| raft.leader().is_none()) {
+            cx.with_raft(self.id, |raft, time, _| raft.campaign(time));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Kind;
+    use crate::shard::tests::balancing::slow;
+    use crate::shard::tests::lost_peers::{lose, reports, stored_on};
+    use crate::shard::tests::rejoin::remove;
+    use crate::shard::tests::script::numbers;
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+
+    #[test]
+    fn new_peers_go_on_with_the_longest_copy_and_wait_for_it_while_it_is_down() {
+        let mut cluster = slow(5, 1);
+        let source = cluster.leading("S");
+        cluster.begin_edit(json!({ "num_replicas": 3 }));
+        cluster.mute(&["$JSC.SYNC."]);
+        cluster.seconds(5);
+        let [ahead, behind] = cluster.followers("S")[..] else { panic!("not two new peers") };
+        cluster.make_meta_leader(behind);
+        cluster.mute(&[]);
+        cluster.drop_messages("$JSC.R.", Some(behind));
+        cluster.run_until(|cluster| stored_on(cluster, ahead) > 0);
+
+        lose(&mut cluster, source);
+        let copied = stored_on(&cluster, ahead);
+        cluster.stop(ahead);
+        cluster.drop_nothing();
+        cluster.seconds(40);
+        assert_eq!(stored_on(&cluster, behind), 0, "{}", cluster.log());
+
+        cluster.start(ahead);
+        cluster.seconds(30);
+        cluster.converge();
+        assert_eq!(cluster.content("S").len() as u64, copied);
+        assert_eq!(reports(&mut cluster, Kind::MessagesLost), copied < 200);
+        assert_eq!(cluster.send("s.a", "", "next")["seq"], 201);
+    }
+
+    /// All three were "catching up" for good, and nothing said why.
+    #[test]
+    fn a_stream_whose_files_are_gone_everywhere_waits_until_the_loss_is_accepted() {
+        for dir in ["/js/A/streams/S", "/js/A/streams/S/msgs"] {
+            let mut cluster =
+                TestCluster::with_stream(json!({ "metadata": { "loss_accepted": "old" } }));
+            cluster.fill(0..10);
+            cluster.discard_log(Some("S"));
+            for server in 0..3 {
+                cluster.stop(server);
+                remove(&cluster, server, dir);
+            }
+            (0..3).for_each(|server| cluster.start(server));
+            cluster.seconds(40);
+            for server in 0..3 {
+                let problem = cluster.health_problem(server).unwrap_or_default();
+                assert!(problem.contains("no replica has the messages from 1 to 10"), "{problem}");
+                assert!(cluster.findings(server).contains(&Kind::StreamUnavailable));
+            }
+
+            cluster.begin_edit(json!({ "metadata": { "loss_accepted": "new" } }));
+            cluster.converge();
+            assert_eq!(cluster.send("s.a", "", "10")["seq"], 11);
+            assert_eq!(cluster.content("S"), numbers(10..11));
+        }
+    }
+}
