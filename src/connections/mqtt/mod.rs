@@ -5,8 +5,6 @@
 //! * [`service`]: the thread that drives the [`sessions`] engine, which tracks the owner of each
 //!   session and issues its JetStream requests;
 //! * [`session`] and the [`deliveries`] engine: packets that a client has not acknowledged yet;
-//! * [`held_ids`]: the packet ids that outlast a connection; [`id_storage`] stores them, while
-//!   their packets are [`deferred`];
 //! * [`shared_queue`]: messages of shared subscriptions, which a busy member returns to its group;
 //! * [`held_ids`]: the packet ids that outlast a connection; [`id_storage`] stores them with the
 //!   [`id_writer`], while their packets are [`deferred`];
