@@ -304,6 +304,32 @@ fn a_stream_without_files_is_damage_on_its_peer_and_a_note_elsewhere() {
 }
 
 #[test]
+fn recover_names_a_consumer_that_is_ahead_of_its_stream_and_a_kill_leaves_none() {
+    let mut cluster = Cluster::start(2);
+    let mut client = cluster.client(0);
+    client.create_stream(json!({"name": "S", "num_replicas": 2}));
+    client.publish("S", "one");
+    let config = json!({"durable_name": "c", "ack_policy": "explicit", "num_replicas": 1});
+    client.create_consumer("S", config);
+    client.pull("S", "c", json!({"batch": 1}));
+    let message = client.next_message();
+    client.ack(&message);
+    let host = cluster.consumer_leader("S", "c");
+    cluster.kill(host);
+
+    let recover = || Server::launch(Some(&cluster.config(host)), &["--recover"]).wait_for_exit();
+    let (code, said) = recover();
+    assert_eq!(code, Some(0), "{said}");
+
+    // As after a power loss. That is damage if a timer has let a snapshot replace the log.
+    fs::write(Store::of(&cluster, host).dir.join("A/streams/S/msgs/1.blk"), "").expect("emptied");
+    let (code, said) = recover();
+    let is_named =
+        said.contains("rewind the consumers A > S > c") || said.contains("damage: A > S");
+    assert!(code == Some(1) && is_named, "{said}");
+}
+
+#[test]
 fn each_member_of_a_dead_cluster_has_the_messages_and_consumers() {
     let mut cluster =
         Cluster::start_with(Layout { jetstream: "key: secret".to_owned(), ..Layout::of(2) });

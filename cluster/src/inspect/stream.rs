@@ -32,6 +32,8 @@ pub struct InspectedStream<'a> {
     /// The configuration that the store has.
     stored: StreamMeta,
     stream: Stream,
+    /// The last sequence before the log was applied.
+    last_in_files: StreamSequence,
     lost: SequenceSet,
     lost_bytes: u64,
     /// The sequences that the log has restored if they were lost: the first and the last.
@@ -70,6 +72,7 @@ impl<'a> InspectedStream<'a> {
             files,
             assigned,
             stored,
+            last_in_files: stream.last_sequence(),
             stream,
             lost: SequenceSet::new(),
             lost_bytes: 0,
@@ -155,6 +158,14 @@ impl<'a> InspectedStream<'a> {
             sources.read(findings)
         });
         read.filter(|consumer| !consumer.config.direct).collect()
+    }
+
+    /// Whether an unreplicated consumer is at a message that only the stream's log has.
+    pub fn is_ahead_of_files(&self, consumer: &ConsumerBackup) -> bool {
+        let only_in_log = self.last_in_files.next()..=self.stream.last_sequence();
+        self.log(None).is_some()
+            && self.log(Some(consumer.name.as_str())).is_none()
+            && only_in_log.contains(&consumer.state.delivered.stream)
     }
 
     /// Reports the messages that were found lost.

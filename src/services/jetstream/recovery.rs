@@ -18,7 +18,7 @@ use std::sync::Arc;
 ///
 /// # Errors
 /// The directory is missing, in use or not writable, the key is wrong, anything is damaged, or a Go
-/// server would skip held messages.
+/// server would skip held messages or rewind a consumer.
 pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), StartError> {
     settings::check(options)?;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = settings::store_dir(options);
@@ -47,7 +47,8 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
         )));
     }
 
-    let (findings, skipping) = verify_streams(&dir, options).map_err(|error| failed(&error))?;
+    let Verified { findings, skipping, ahead } =
+        verify_streams(&dir, options).map_err(|error| failed(&error))?;
     report.extend(findings.damages().map(ToString::to_string));
     if findings.damages().next().is_some() {
         return Err(failed(
@@ -64,14 +65,32 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
         )));
     }
 
+    if !ahead.is_empty() {
+        return Err(StartError(format!(
+            "{dir:?} is recovered, but a Go server would rewind the consumers {}, whose last \
+             messages are only in RAFT logs; run this server until it is healthy, and stop it \
+             cleanly",
+            ahead.join(", ")
+        )));
+    }
+
     report.push(format!("{dir:?} is ready for a Go server"));
     Ok(())
 }
 
-/// Verifies streams and consumers without repairing them, which would remove the evidence. Also
-/// returns the consumers with held messages that a Go server would skip.
-fn verify_streams(dir: &Path, options: &Options) -> io::Result<(Findings, Vec<String>)> {
+/// What [`verify_streams`] has found.
+struct Verified {
+    findings: Findings,
+    /// The consumers with held messages that a Go server would skip.
+    skipping: Vec<String>,
+    /// The consumers that a Go server would rewind, because it opens them before it replays logs.
+    ahead: Vec<String>,
+}
+
+/// Verifies streams and consumers without repairing them, which would remove the evidence.
+fn verify_streams(dir: &Path, options: &Options) -> io::Result<Verified> {
     let mut skipping = Vec::new();
+    let mut ahead = Vec::new();
     let mut findings = Findings::default();
     let inspector = inspect(dir, options, Entries::All, &mut findings)?;
     for place in inspector.streams().filter(|place| place.set_aside.is_none()) {
@@ -81,11 +100,14 @@ fn verify_streams(dir: &Path, options: &Options) -> io::Result<(Findings, Vec<St
                 if consumer.config.go_skips_held() && consumer.state.count_held() > 0 {
                     skipping.push(format!("{place} > {}", consumer.name));
                 }
+                if stream.is_ahead_of_files(&consumer) {
+                    ahead.push(format!("{place} > {}", consumer.name));
+                }
             }
             stream.close(&mut findings);
         }
     }
     inspector.report_absent(&options.server_name, |_| true, &mut findings);
     inspector.finish(&mut findings);
-    Ok((findings, skipping))
+    Ok(Verified { findings, skipping, ahead })
 }

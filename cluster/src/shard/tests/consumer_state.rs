@@ -3,6 +3,7 @@
 use super::inspection::figures;
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
+use jetstream::disk::Disk;
 use jetstream::shard::Incoming;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -528,4 +529,27 @@ fn a_filtered_purge_makes_all_replicas_forget_messages_past_their_last_delivery(
     cluster.api(0, "STREAM.PURGE.S", r#"{"filter":"s.b"}"#);
     cluster.seconds(1);
     assert_eq!(on_every_leader(&mut cluster, "num_ack_pending num_redelivered"), [0, 1]);
+}
+
+/// After a kill, a Go server rewound the consumer to the end of the stream's blocks.
+#[test]
+fn a_replica_writes_its_messages_before_the_state_of_an_unreplicated_consumer() {
+    let assert_written = |cluster: &mut TestCluster, payload: &str| {
+        let host = cluster.leading("S.c");
+        let block = cluster.disk(host).read("/js/A/streams/S/msgs/1.blk".as_ref());
+        assert!(text(&block.expect("a block")).contains(payload), "{payload}");
+    };
+    for (stream, consumer) in [(2, 1), (3, 1), (3, 3)] {
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": stream }));
+        cluster.send("s.a", "", "skipped");
+        for replicas in [consumer, 1] {
+            cluster.add_durable("c", json!({ "num_replicas": replicas, "deliver_policy": "new" }));
+            cluster.converge();
+        }
+        assert_written(&mut cluster, "skipped");
+
+        cluster.send("s.a", "", "confirmed");
+        assert_eq!(cluster.consume("c", 1), ["confirmed"]);
+        assert_written(&mut cluster, "confirmed");
+    }
 }

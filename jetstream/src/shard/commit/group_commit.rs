@@ -6,6 +6,7 @@
 
 use super::checkpoint::CheckpointTimer;
 use super::deferred_writes::DeferredWrites;
+use super::flush_order::FlushOrder;
 use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
 use super::reservation::Reservation;
 use crate::config::{PersistMode, StorageType};
@@ -55,6 +56,7 @@ pub(crate) struct SyncState {
     /// Sequences beyond the stream's end that its recovered consumers had delivered.
     lost_deliveries: Vec<StreamSequence>,
     pub(crate) deferred_writes: DeferredWrites,
+    pub(crate) flush_order: FlushOrder,
 }
 
 impl SyncState {
@@ -465,6 +467,7 @@ impl StreamEntry {
             && let is_awaited = entry.consumer.store().is_hurried()
             && let Some(disk) = entry.consumer.start_write(cx.now)
         {
+            self.sync.flush_order.before_state(&mut self.stream);
             cx.jobs.push("", Job::flush(AssetId::Consumer(id), disk, is_awaited));
         }
     }

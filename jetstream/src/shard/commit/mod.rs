@@ -2,6 +2,7 @@
 
 mod checkpoint;
 mod deferred_writes;
+mod flush_order;
 pub(crate) mod group_commit;
 pub(crate) mod pending_replies;
 mod reservation;

@@ -605,6 +605,7 @@ impl StreamEntry {
         let Some((files, entry)) = self.files_of(id, cx).zip(self.consumers.get_mut(id)) else {
             return false;
         };
+        self.sync.flush_order.before_state(&mut self.stream);
         let (class, save) =
             self.saving.begin((id, &mut entry.consumer), files, former, after_write, cx.now);
         let job = Job::for_stream(self.id, class, save, move |mut entry, saved, cx| {

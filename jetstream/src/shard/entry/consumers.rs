@@ -15,6 +15,7 @@ use crate::consumer::{Consumer, Counted, Turn};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::catalog::validate::{complete_consumer, matches_existing};
+use crate::shard::recovery::files::has_files;
 use crate::shard::recovery::opened::Opened;
 use crate::shard::scheduler::store_queue::{Phase, StoreState};
 use crate::shard::timers::Asset;
@@ -192,6 +193,10 @@ impl StreamEntry {
         }
         let has_config = is_there && stored.is_some_and(|stored| stored.config == config);
 
+        if !is_replica && has_files(self.stream.config().storage, &config) {
+            // Its first state may be at the end of the stream.
+            self.sync.flush_order.before_state(&mut self.stream);
+        }
         let files = self.consumer_files((name, created), config, cx);
         let builder = ConsumerBuilder::new(&self.account, &self.stream, (name, created), cx);
         let builder = builder

@@ -220,6 +220,7 @@ impl StoreHandle<'_> {
     }
 
     fn lease(&mut self, backlog: &Backlog) -> Arc<StoreLease> {
+        self.entry.sync.flush_order.before_lease(&mut self.entry.stream);
         self.entry.queue.begin_lease(backlog);
         self.entry.stream.lend_store()
     }
