@@ -74,6 +74,34 @@ fn a_stream_whose_files_are_deleted_refuses_publishes_and_fails_liveness() {
     }
 }
 
+#[test]
+fn what_is_behind_a_link_is_served_and_fails_readiness_while_the_target_is_missing() {
+    for linked in std::path::Path::new("jetstream/$G/streams/S/obs/c").ancestors().take(5) {
+        let store = tempfile::tempdir().expect("a directory");
+        let at = |name: &str| store.path().join(name);
+        let server = start(store.path(), "", "");
+        let mut wire = client(&server, "");
+        create(&mut wire, "S", "");
+        consumer(&mut wire, "S", "c", "");
+        request(&mut wire, "S", "first");
+        drop(server);
+        // This start empties the journal.
+        drop(start(store.path(), "", ""));
+
+        fs::rename(store.path().join(linked), at("away")).expect("moved");
+        std::os::unix::fs::symlink(at("volume"), store.path().join(linked)).expect("linked");
+        let server = start(store.path(), "", "");
+        assert_eq!(server.monitor("/healthz")["status"], "unavailable", "{linked:?}");
+        drop(server);
+
+        fs::rename(at("away"), at("volume")).expect("moved");
+        let server = start(store.path(), "", "");
+        let info = api(&mut client(&server, ""), "CONSUMER.INFO.S.c", "");
+        assert_eq!(info["num_pending"], 1, "{linked:?}: {info}");
+        assert_eq!(server.monitor("/healthz")["status"], "ok", "{linked:?}");
+    }
+}
+
 /// A single Go server takes every other entry for an account, and is then never healthy.
 #[test]
 fn the_store_directory_has_only_accounts_and_the_scratch_directory() {

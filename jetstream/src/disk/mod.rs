@@ -75,8 +75,21 @@ pub struct DirEntry {
     /// The last component of the path; names that are not UTF-8 are left out of listings, since
     /// no file of a store has one.
     pub name: String,
-    /// Whether it is a directory.
+    /// Whether it is a directory, and no link to one.
     pub is_dir: bool,
+}
+
+impl DirEntry {
+    /// Whether this entry of `dir` is a directory or a link to one. Fails for a [`BrokenLink`].
+    fn leads_to_dir(&self, disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+        Ok(self.is_dir || disk.metadata(&dir.join(&self.name))?.is_dir)
+    }
+
+    /// Whether this entry of `dir` may hold a stream, a consumer or a log. A [`BrokenLink`] counts,
+    /// so that opening it reports the error.
+    pub fn may_hold_asset(&self, disk: &dyn Disk, dir: &Path) -> bool {
+        self.leads_to_dir(disk, dir).unwrap_or(true)
+    }
 }
 
 /// The length and kind of a file or directory.
@@ -283,14 +296,9 @@ pub struct BrokenLink {
 /// # Errors
 /// `dir` cannot be listed.
 pub fn subdirectories(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<Result<String, BrokenLink>>> {
-    let follow = |DirEntry { name, is_dir }: DirEntry| {
-        if is_dir {
-            return Some(Ok(name));
-        }
-        match disk.metadata(&dir.join(&name)) {
-            Ok(target) => target.is_dir.then_some(Ok(name)),
-            Err(error) => Some(Err(BrokenLink { name, error })),
-        }
+    let follow = |entry: DirEntry| match entry.leads_to_dir(disk, dir) {
+        Ok(is_dir) => is_dir.then_some(Ok(entry.name)),
+        Err(error) => Some(Err(BrokenLink { name: entry.name, error })),
     };
     let entries = disk.list_if_exists(dir)?.into_iter();
     Ok(entries.filter(|entry| !entry.name.starts_with('.')).filter_map(follow).collect())

@@ -27,6 +27,19 @@ fn max_idle_files() -> u64 {
     *MAX
 }
 
+/// Keeps a directory behind a link without a target from counting as absent, and so as empty.
+fn listing_error(dir: &Path, error: io::Error) -> io::Error {
+    let is_behind_broken_link = || {
+        let nearest = dir.ancestors().find(|path| fs::symlink_metadata(path).is_ok());
+        nearest.is_some_and(|path| !path.exists() && path.is_symlink())
+    };
+    if error.kind() == io::ErrorKind::NotFound && is_behind_broken_link() {
+        io::Error::other("the target of a symbolic link is missing")
+    } else {
+        error
+    }
+}
+
 impl DiskFile for RealFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         self.0.read_at(buf, offset)
@@ -94,7 +107,7 @@ impl Disk for RealDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
         let mut entries = Vec::new();
-        for entry in fs::read_dir(dir)? {
+        for entry in fs::read_dir(dir).map_err(|error| listing_error(dir, error))? {
             let entry = entry?;
             if let Ok(name) = entry.file_name().into_string() {
                 entries.push(DirEntry { name, is_dir: entry.file_type()?.is_dir() });

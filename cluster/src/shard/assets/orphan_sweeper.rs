@@ -114,7 +114,9 @@ impl OrphanSweeper {
         let dir = cx.logs_dir();
         let mut logs = cx.engine.files().list(&dir)?;
         logs.retain(|entry| {
-            entry.is_dir && entry.name.contains("-R") && !used.contains(&*entry.name)
+            entry.name.contains("-R")
+                && !used.contains(&*entry.name)
+                && entry.may_hold_asset(cx.engine.disk().as_ref(), &dir)
         });
         if !logs.is_empty() {
             let last_logs = last_logs(cx)?;
@@ -142,8 +144,9 @@ impl OrphanSweeper {
         for dir in dirs {
             match cx.engine.files().list(&dir) {
                 Ok(entries) => {
-                    let streams = entries.iter().filter(|it| it.is_dir).take(MAX_CONFLICTS);
-                    let paths = streams.map(|it| dir.join(&it.name)).collect();
+                    let disk = cx.engine.disk().as_ref();
+                    let streams = entries.iter().filter(|it| it.may_hold_asset(disk, &dir));
+                    let paths = streams.take(MAX_CONFLICTS).map(|it| dir.join(&it.name)).collect();
                     self.conflicts.insert(dir, paths);
                 }
                 Err(error) => report_kept(&error, cx),

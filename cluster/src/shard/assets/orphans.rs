@@ -369,6 +369,10 @@ fn adopt_stream(
     cx: &mut ClusterContext<'_>,
 ) -> Result<bool, Unusable> {
     let stored = if_intact(cx.engine.stored_stream(account, name))?;
+    if stored.is_none() {
+        // This fails behind a broken link, so that the adoption waits for the volume.
+        cx.engine.files().list(&cx.engine.files().stream_dir(account, name))?;
+    }
     let collides = |stored: &StreamMeta| {
         let others = cx.meta.assignments().streams(account);
         let mut taken = others.flat_map(|other| other.assignment.stream.config.subjects.iter());
@@ -702,6 +706,14 @@ mod tests {
             assert_eq!(cluster.content("S"), numbers(0..10));
         }
         panic!("a start makes too many calls");
+    }
+
+    #[test]
+    fn a_stream_behind_a_link_is_adopted() {
+        let (mut cluster, host) = before_adoption(1);
+        cluster.disk(host).mount("/js/A/streams/S", true);
+        (0..3).for_each(|server| cluster.start(server));
+        assert_eq!(cluster.content("S"), numbers(0..10));
     }
 
     #[test]

@@ -372,7 +372,8 @@ impl Files {
     pub(crate) fn consumer_dirs(&self, stream: &Path) -> Result<Vec<PathBuf>, Unusable> {
         let dir = paths::consumers(stream);
         let entries = self.list(&dir)?.into_iter();
-        Ok(entries.filter(|entry| entry.is_dir).map(|entry| dir.join(entry.name)).collect())
+        let dirs = entries.filter(|entry| entry.may_hold_asset(self.disk.as_ref(), &dir));
+        Ok(dirs.map(|entry| dir.join(entry.name)).collect())
     }
 
     pub(crate) fn find_consumer(

@@ -26,8 +26,8 @@ impl StoredStreams {
         let accounts = entries(store).map(|entry| entry.name);
         let accounts = accounts.filter(|account| only.is_empty() || account == only);
         let with_streams = accounts.map(|account| {
-            let streams = entries(&StorePaths::new(store).streams(&account));
-            let streams = streams.filter(|entry| entry.is_dir && !entry.name.starts_with('.'));
+            let dir = StorePaths::new(store).streams(&account);
+            let streams = entries(&dir).filter(|entry| is_asset(entry, disk, &dir));
             (account, streams.map(|entry| entry.name).collect())
         });
         StoredStreams(with_streams.collect())
@@ -70,10 +70,10 @@ impl Files {
         self.disk().list_if_exists(dir).map_err(|error| Unusable::unreadable(dir, &error))
     }
 
-    /// The directories in `dir`, without the hidden ones of deletions that were cut short.
+    /// The names of the streams or consumers in `dir`.
     pub(crate) fn subdirectories(&self, dir: &Path) -> Result<Vec<String>, Unusable> {
         let entries = self.list(dir)?.into_iter();
-        let dirs = entries.filter(|entry| entry.is_dir && !entry.name.starts_with('.'));
+        let dirs = entries.filter(|entry| is_asset(entry, self.disk().as_ref(), dir));
         Ok(dirs.map(|entry| entry.name).collect())
     }
 
@@ -124,6 +124,12 @@ impl Files {
             all.extend(streams.iter().map(|stream| StreamKey::new(&account, stream)));
         }
         Ok(all)
+    }
+
+    /// Whether a listed directory may be a link or a mount point. No interrupted creation leaves
+    /// one: if it has no files, their volume may not be mounted.
+    pub(super) fn may_be_elsewhere(&self, dir: &Path) -> bool {
+        self.exists(dir) != Ok(true) || !matches!(self.disk().is_mount_point(dir), Ok(false))
     }
 
     /// Whether a stream's directory has only what a creation writes before the first message or
@@ -285,6 +291,11 @@ impl Files {
     }
 }
 
+/// Whether an entry of `dir` is a stream or a consumer. Deletions that were cut short are hidden.
+fn is_asset(entry: &DirEntry, disk: &dyn Disk, dir: &Path) -> bool {
+    !entry.name.starts_with('.') && entry.may_hold_asset(disk, dir)
+}
+
 /// Drops the `names` that are no account's but lead to the directory of one, as the target of its
 /// link does. Its streams would count as orphans under such a name.
 fn without_aliases(
@@ -432,5 +443,36 @@ mod tests {
         let streams = files.stored_stream_names(&known).expect("readable");
         let accounts = Vec::from_iter(streams.into_iter().map(|it| it.account));
         assert_eq!(accounts, [key.as_str(), "linked", "team/a"]);
+    }
+
+    /// A linked stream or consumer was left out, and the server was healthy.
+    #[test]
+    fn any_directory_of_a_stream_may_be_a_link() {
+        for linked in Path::new("/js/$G/streams/S/obs/c").ancestors().take(5) {
+            let mut server = TestServer::new();
+            server.stream(json!({"name": "S"}));
+            server.consumer("S", json!({"durable_name": "c", "ack_policy": "explicit"}));
+            server.publish_many("S", 3);
+            server.down_while(|disk| disk.mount(linked, true));
+
+            assert_eq!(server.consumer_info("S", "c")["num_pending"], 3, "{linked:?}");
+            assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+            let stored = server.engine.files().stored_stream_names(&["$G".to_owned()]);
+            assert_eq!(stored.expect("readable").len(), 1, "{linked:?}");
+        }
+    }
+
+    #[test]
+    fn a_link_to_an_empty_directory_is_no_interrupted_creation() {
+        for linked in ["/js/$G/streams/T", "/js/$G/streams/S/obs/c"].map(Path::new) {
+            let mut server = TestServer::new();
+            server.stream(json!({"name": "S"}));
+            server.down_while(|disk| {
+                disk.create_dir_all(linked).expect("room");
+                disk.mount(linked, true);
+            });
+            assert!(server.engine.check_health("", "", "").is_err(), "{linked:?}");
+            assert_eq!(server.engine.files().exists(linked), Ok(true));
+        }
     }
 }

@@ -97,7 +97,9 @@ fn give_up_consumer(
 ) {
     let label = format!("Consumer '{} > {} > {name}'", entry.account, entry.name);
     let stays = match error {
-        Unusable::Incomplete(_) => false,
+        Unusable::Incomplete(_) => {
+            cx.files.may_be_elsewhere(&cx.files.consumer_dir(&entry.account, &entry.name, name))
+        }
         Unusable::Damaged(_) => entry.stream.config().retention == RetentionPolicy::Interest,
         Unusable::Unreadable(_) => true,
     };
@@ -264,7 +266,10 @@ impl Shard {
         out: &mut dyn Host,
     ) {
         let name = name_of(&dir);
-        if matches!(error, Unusable::Incomplete(_)) && self.files.holds_no_data(&dir) == Ok(true) {
+        if matches!(error, Unusable::Incomplete(_))
+            && self.files.holds_no_data(&dir) == Ok(true)
+            && !self.files.may_be_elsewhere(&dir)
+        {
             let text =
                 format!("  Removing the interrupted creation of stream '{account} > {name}'");
             out.log(Level::Info, &text);

@@ -78,7 +78,9 @@ impl Files {
         };
         for entry in entries {
             let deleted = entry.name.strip_prefix('.');
-            if !entry.is_dir || !shard.holds(account, deleted.unwrap_or(&entry.name)) {
+            if !shard.holds(account, deleted.unwrap_or(&entry.name))
+                || !entry.may_hold_asset(self.disk().as_ref(), &dir)
+            {
                 continue;
             }
             let path = dir.join(&entry.name);
