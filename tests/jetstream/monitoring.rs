@@ -54,6 +54,16 @@ fn health_tells_of_what_is_missing_and_of_what_was_not_recovered() {
     std::fs::remove_file(store.path().join("jetstream/LINK")).expect("removed");
 }
 
+#[test]
+fn entries_of_the_file_system_and_parents_of_accounts_are_no_unknown_accounts() {
+    let store = tempfile::tempdir().expect("a directory");
+    for dir in ["lost+found", ".snapshot", "team/a/streams"] {
+        std::fs::create_dir_all(store.path().join("jetstream").join(dir)).expect("a directory");
+    }
+    let server = start(store.path(), "", r#"accounts { "team/a": { jetstream: enabled } }"#);
+    assert_eq!(server.monitor("/healthz")["status"], "ok");
+}
+
 /// The page showed who receives most since the start, and no consumer at all.
 #[test]
 fn the_status_page_is_told_which_consumer_is_behind_and_who_publishes() {

@@ -3,7 +3,7 @@
 use super::Findings;
 use crate::raft::storage::LOGS_DIR;
 use crate::shard::{CONFLICTS_DIR, ESCAPED_SLASH, ORPHANS_DIR};
-use jetstream::disk::{Disk, if_exists};
+use jetstream::disk::{Disk, if_exists, may_be_account};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -49,8 +49,7 @@ impl Layout {
     pub(super) fn of(disk: &dyn Disk, store_dir: &Path, findings: &mut Findings) -> Layout {
         let mut layout = Layout::default();
         let mut accounts = subdirectories(disk, store_dir, findings);
-        // The store may be the root of a file system.
-        accounts.retain(|(name, _)| name != "lost+found");
+        accounts.retain(|(name, _)| may_be_account(name));
 
         while let Some((account, dir)) = accounts.pop() {
             layout.add_account(disk, &account, &dir, findings);

@@ -304,6 +304,12 @@ pub fn subdirectories(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<Result<Stri
     Ok(entries.filter(|entry| !entry.name.starts_with('.')).filter_map(follow).collect())
 }
 
+/// Whether an entry of a store directory may belong to an account. The store may be the root of a
+/// file system, which has entries of its own.
+pub fn may_be_account(name: &str) -> bool {
+    !name.starts_with('.') && name != "lost+found"
+}
+
 /// Counts the directories that do not exist, from `dir` upwards.
 pub fn missing_levels(disk: &dyn Disk, dir: &Path) -> io::Result<usize> {
     let mut missing = 0;

@@ -37,7 +37,7 @@ use crate::core::internal::{CommandQueue, Inbox};
 use crate::services::operator::claims::ActivationCheck;
 use crate::services::server::ServerServices;
 use cluster::shard::{MetaReport, ServerShard, ShardCommand};
-use jetstream::disk::{RealDisk, subdirectories};
+use jetstream::disk::{RealDisk, may_be_account, subdirectories};
 use jetstream::shard::accounts::usage::ServerUsage;
 use jetstream::shard::{AccountsInUse, Host, Settings};
 use jetstream::util::time::Timestamp;
@@ -407,7 +407,8 @@ pub fn stored_accounts(handle: &Handle) -> Result<Vec<String>, String> {
     let found = subdirectories(&RealDisk, &handle.settings().store_dir)
         .map_err(|error| format!("JetStream cannot list its store directory: {error}"))?;
     // A broken link may lead to streams too.
-    Ok(found.into_iter().map(|it| it.unwrap_or_else(|link| link.name)).collect())
+    let names = found.into_iter().map(|it| it.unwrap_or_else(|link| link.name));
+    Ok(names.filter(|name| may_be_account(name)).collect())
 }
 
 /// Applies the configured JetStream limits of accounts, and waits for the shards. Does nothing in

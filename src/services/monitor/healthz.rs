@@ -145,7 +145,10 @@ fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
         Ok(names) => names,
         Err(error) => return vec![HealthError::new(ErrorType::JetStream, error)],
     };
-    names.retain(|name| server.account(name).is_none());
+    // A name with slashes is a directory for each part.
+    let is_parent =
+        |dir: &str| server.accounts().iter().any(|it| it.name.split('/').next() == Some(dir));
+    names.retain(|name| server.account(name).is_none() && !is_parent(name));
     let error = |account: String| {
         let error = format!("JetStream account '{account}' could not be resolved");
         HealthError { account, ..HealthError::new(ErrorType::Account, error) }

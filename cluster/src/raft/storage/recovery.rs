@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use jetstream::config::StorageType;
-use jetstream::disk::{BrokenLink, SharedDisk, subdirectories};
+use jetstream::disk::{BrokenLink, SharedDisk, may_be_account, subdirectories};
 use jetstream::metadata::Metadata;
 use jetstream::shard::{Keys, Secrets};
 use jetstream::store::error::StoreResult;
@@ -38,8 +38,7 @@ impl StoredLogs {
     pub fn dirs(&self) -> StoreResult<Vec<StoreResult<PathBuf>>> {
         let logs_of = |account: String| self.store_dir.join(account).join(LOGS_DIR);
         let mut accounts = self.names_in(&self.store_dir)?;
-        // The store may be the root of a file system.
-        accounts.retain(|it| !matches!(it.as_deref(), Ok("lost+found")));
+        accounts.retain(|it| it.as_deref().ok().is_none_or(may_be_account));
         Ok(accounts.into_iter().map(|account| account.map(logs_of)).collect())
     }
 

@@ -7,7 +7,7 @@ use super::files::{expected_sum, name_of};
 use super::paths::{self, StorePaths};
 use crate::config::ConsumerMeta;
 use crate::disk::remove_dir_if_exists;
-use crate::disk::{DirEntry, Disk, FileName, SCRATCH_DIR};
+use crate::disk::{DirEntry, Disk, FileName, SCRATCH_DIR, may_be_account};
 use crate::shard::{Files, Host, Level, ShardContext, StreamKey, Unusable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -77,11 +77,10 @@ impl Files {
         Ok(dirs.map(|entry| entry.name).collect())
     }
 
-    /// The entries of the store that may be directories of accounts, or links to such. The store
-    /// may be the root of a file system.
+    /// The entries of the store that may be directories of accounts, or links to such.
     fn account_entries(&self) -> Result<Vec<DirEntry>, Unusable> {
         let mut entries = self.list(&self.settings().store_dir)?;
-        entries.retain(|entry| !entry.name.starts_with('.') && entry.name != "lost+found");
+        entries.retain(|entry| may_be_account(&entry.name));
         Ok(entries)
     }
 
