@@ -1,5 +1,5 @@
 //! Whose store directory this is (docs/cluster.md). The server's name decides which streams are
-//! assigned to it, and the system account where its logs are.
+//! assigned to it, the system account where its logs are, and the key what it can read.
 //!
 //! Invariant: a start is refused only if the directory shows that it would lose data, or cannot be
 //! read to rule that out, and before any log or stream is opened. A directory without a record
@@ -211,6 +211,30 @@ pub(super) fn check_system_account(
     Ok(())
 }
 
+/// Refuses to create the meta log with a key that opens none of the encrypted streams: the right
+/// key would not open that log. In doubt the server starts, since no stream is changed.
+pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), String> {
+    let files = cx.engine.files();
+    if cx.engine.settings().keys.is_none() || files.exists(&cx.logs_dir().join(NAME)) != Ok(false) {
+        return Ok(());
+    }
+
+    let mut locked = None;
+    for stream in all_stored_streams(cx).into_iter().flatten() {
+        match files.has_key_for(&stream.account, &stream.name) {
+            Some(true) => return Ok(()),
+            Some(false) => locked = Some(stream),
+            None => {}
+        }
+    }
+    let Some(StreamKey { account, name }) = locked else { return Ok(()) };
+    Err(format!(
+        "the encryption key opens none of the encrypted streams, such as '{account} > {name}'. \
+         Correct it, or set prev_encryption_key. To start without them, move them out of {}",
+        cx.engine.settings().store_dir.display(),
+    ))
+}
+
 /// Names a stored stream whose number of replicas `is_wanted`, or cannot be read now. A failed
 /// listing refuses the start: a later one may succeed, and set the streams aside.
 fn find_stream(
@@ -240,9 +264,10 @@ mod tests {
     use super::{NAMES_FILE, SUPERSEDED_FILE};
     use crate::shard::tests::inspection::LOGS;
     use crate::shard::tests::script::numbers;
-    use crate::shard::tests::test_cluster::TestCluster;
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
     use jetstream::disk::{Disk, Durability};
-    use jetstream::shard::Settings;
+    use jetstream::shard::{Keys, Settings};
+    use jetstream::store::file::encryption::Cipher;
     use serde_json::json;
     use std::path::Path;
 
@@ -401,5 +426,33 @@ mod tests {
             cluster.start(server);
         }
         assert_eq!(cluster.content("NEW"), ["kept"]);
+    }
+
+    /// The meta log got the wrong key, and then neither key could run the server.
+    #[test]
+    fn a_first_clustered_start_with_a_wrong_key_is_refused() {
+        fn set_keys(settings: &mut Settings, current: &str, previous: &str) {
+            let cipher = Cipher::ChaCha;
+            settings.keys =
+                Some(Keys { current: current.into(), previous: previous.into(), cipher });
+        }
+        let configure: Change = |it| set_keys(it, "right", "");
+        let rotated: Change = |it| set_keys(it, "new", "right");
+        for corrected in [configure, rotated] {
+            let mut cluster = TestCluster::three_of(Profile { configure, ..Profile::default() });
+            cluster.add_stream(json!({ "num_replicas": 1 }));
+            cluster.fill(0..10);
+            let host = cluster.leading("S");
+            for server in 0..3 {
+                cluster.stop(server);
+                cluster.replay_journal(server);
+                cluster.disk(server).remove_dir_all(Path::new(LOGS)).expect("the logs");
+            }
+
+            assert!(!starts_with(&mut cluster, host, |it| set_keys(it, "wrong", "")));
+            cluster.profiles[host].configure = corrected;
+            (0..3).for_each(|server| cluster.start(server));
+            assert_eq!(cluster.content("S"), numbers(0..10));
+        }
     }
 }

@@ -260,6 +260,7 @@ impl ClusterState {
     pub(super) fn check_identity(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), String> {
         self.former_system_accounts = identity::FormerSystemAccounts::find(cx);
         identity::check_system_account(&self.former_system_accounts, cx)?;
+        identity::check_key(cx)?;
         self.servers.load_names(cx)?.check_server_name(cx)
     }
 

@@ -328,6 +328,18 @@ impl Files {
         }
     }
 
+    /// Whether a configured key opens a stored stream. `None` if there is no such key, or the stream
+    /// has no key file that can tell.
+    pub fn has_key_for(&self, account: &str, name: &str) -> Option<bool> {
+        let encryption = self.settings.encryption(account)?;
+        let file = self.disk.read(&self.stream_dir(account, name).join(META_KEY)).ok()?;
+        match encryption.open_key_file(name, &file) {
+            Ok(_) => Some(true),
+            Err(EncryptionError::BadKeySize) => None,
+            Err(_) => file.iter().any(|byte| *byte != 0).then_some(false),
+        }
+    }
+
     /// The metadata of a stream that was set aside in `dir`. Its checksum depends on the name of
     /// the directory, so it is compared only when the stream is back in its place.
     ///
