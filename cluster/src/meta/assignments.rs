@@ -170,6 +170,11 @@ impl Assignments {
         self.accounts.values().flat_map(|streams| streams.values())
     }
 
+    /// The streams of that name in all accounts.
+    pub(crate) fn named(&self, name: &str) -> impl Iterator<Item = &Stream> {
+        self.accounts.values().filter_map(move |streams| streams.get(name))
+    }
+
     /// What is assigned to each server. Consumers are many, and are counted only if
     /// `with_consumers` is set.
     pub fn loads(&self, with_consumers: bool) -> Loads {

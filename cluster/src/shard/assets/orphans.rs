@@ -188,7 +188,9 @@ impl Orphans {
             return Poll::Ready(());
         }
         // In doubt it counts as a conflict, whose files are never deleted.
-        set_aside(account, name, self.is_adopting(cx) != Ok(false), assets, cx)
+        let is_conflict =
+            self.is_adopting(cx) != Ok(false) || other_owner(account, name, cx).is_some();
+        set_aside(account, name, is_conflict, assets, cx)
     }
 
     pub(crate) fn tick(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
@@ -251,9 +253,37 @@ fn check_stream(
         adopt_stream(account, name, assets, cx)
     } else if is_adopting {
         set_aside_conflict(account, name, assets, cx)
+    } else if let Some(owner) = other_owner(account, name, cx) {
+        let text = format!(
+            "JetStream keeps the files of '{account} > {name}', which may be those of '{owner} > \
+             {name}'. An account of a cluster cannot be renamed: see docs/cluster.md#changing-a-name"
+        );
+        cx.out.warn_rate_limited(&text);
+        Ok(false)
     } else {
         Ok(set_aside(account, name, false, assets, cx).is_pending())
     }
+}
+
+/// The other account under which a stored stream is assigned to this server, as when an operator
+/// has renamed the account's directory. The files may then be the only copy.
+fn other_owner(account: &str, name: &str, cx: &ClusterContext<'_>) -> Option<String> {
+    if cx.engine.hosted(account, name).is_some() {
+        return None;
+    }
+    let assigned = cx.meta.assignments().named(name).map(|it| &it.assignment);
+    let others: Vec<_> =
+        assigned.filter(|it| it.account() != account && it.group.has(cx.own)).collect();
+    let first = others.first()?;
+    let owner = match if_intact(cx.engine.stored_stream(account, name)) {
+        Ok(stored) => {
+            let created = stored?.created.to_timestamp();
+            others.iter().find(|it| it.created.to_timestamp() == created)?
+        }
+        // The key of an encrypted stream depends on the name of its account.
+        Err(_) => first,
+    };
+    Some(owner.account().to_owned())
 }
 
 /// Records that the stored streams are new to the meta group, so that they are not treated as
@@ -777,5 +807,22 @@ mod tests {
         cluster.converge();
         assert_eq!(cluster.content("S"), numbers(0..10));
         assert_eq!(cluster.consume("c", 6), numbers(4..10));
+    }
+
+    /// Every copy became an orphan, and was deleted after a day.
+    #[test]
+    fn the_streams_in_a_renamed_directory_of_an_account_stay_there() {
+        for replicas in [1, 3] {
+            let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+            cluster.fill(0..10);
+            let host = cluster.leading("S");
+            cluster.stop(host);
+            cluster.replay_journal(host);
+            cluster.disk(host).rename(Path::new("/js/A"), Path::new("/js/B")).expect("moved");
+            cluster.start(host);
+            cluster.seconds(20);
+            assert!(cluster.log().contains("may be those of 'A > S'"), "{}", cluster.log());
+            assert!(cluster.disk(host).exists(Path::new("/js/B/streams/S/msgs/1.blk")));
+        }
     }
 }
