@@ -200,6 +200,10 @@ pub trait Host {
         false
     }
 
+    /// Reports that a routed server belongs to another cluster of the same name, so that it is not
+    /// redialed when it is lost. The report is repeated while that is so.
+    fn report_foreign_server(&mut self, _server_id: &str) {}
+
     /// Whether the driver has queued so much for a subscriber of `subject` that consumers must not
     /// deliver to it now. A driver without queues never has.
     fn is_backed_up(&self, _account: &str, _subject: &[u8]) -> bool {

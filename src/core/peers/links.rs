@@ -6,13 +6,18 @@ use crate::core::peers::route_stalls::RouteStalls;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// How long a server counts as foreign after the last report. Its cluster may join this one.
+const FOREIGN_FOR: Duration = Duration::from_secs(60);
 
 /// The registered links, by id.
 #[derive(Default)]
 pub struct Links {
     in_use: Mutex<BTreeMap<u64, Arc<Link>>>,
     stalls: Mutex<RouteStalls>,
+    /// When each server of another cluster was last reported, by its id.
+    foreign: Mutex<BTreeMap<String, Instant>>,
     /// See [`HubAccounts`].
     pub hub_accounts: HubAccounts,
 }
@@ -42,6 +47,20 @@ impl Links {
     /// Whether connections to a server keep going stale while others to it stay up.
     pub(crate) fn has_stalling_route(&self, server_id: &str) -> bool {
         self.stalls.lock().keeps_stalling(server_id, Instant::now())
+    }
+
+    /// Records that a routed server belongs to another cluster of the same name.
+    pub(crate) fn record_foreign_server(&self, server_id: &str) {
+        let mut foreign = self.foreign.lock();
+        foreign.retain(|_, at| at.elapsed() < FOREIGN_FOR);
+        foreign.insert(server_id.to_owned(), Instant::now());
+    }
+
+    /// The ids of the servers that were recently recorded as foreign.
+    pub(crate) fn foreign_servers(&self) -> Vec<String> {
+        let mut foreign = self.foreign.lock();
+        foreign.retain(|_, at| at.elapsed() < FOREIGN_FOR);
+        foreign.keys().cloned().collect()
     }
 
     /// All links of a kind, ordered by id.

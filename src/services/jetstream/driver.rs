@@ -580,6 +580,10 @@ impl Host for Driver<'_> {
         self.publisher.server().links.has_stalling_route(server_id)
     }
 
+    fn report_foreign_server(&mut self, server_id: &str) {
+        self.publisher.server().links.record_foreign_server(server_id);
+    }
+
     fn is_turn_over(&self) -> bool {
         self.turn_ends.is_some_and(|end| Instant::now() >= end)
     }

@@ -243,8 +243,19 @@ impl Routes {
         }
     }
 
+    /// Sets the ids of the servers that belong to another cluster of this name. When one is lost,
+    /// only a configured route is redialed: any other would bring back a link that was removed.
+    pub fn set_foreign(&mut self, server_ids: Vec<String>) {
+        self.foreign = server_ids;
+    }
+
     /// Schedules the redialing of a server to which no connection is left.
     pub(super) fn lost(&mut self, server_id: &str, reach: Option<Reach>, now: Time) {
+        let is_foreign = self.foreign.iter().any(|it| it == server_id);
+        if is_foreign {
+            self.targets.retain(|_, it| it.explicit || it.remote.as_deref() != Some(server_id));
+        }
+
         let mut lost = Vec::new();
         for (number, target) in &mut self.targets {
             if target.remote.take_if(|remote| remote == server_id).is_some() {
@@ -256,6 +267,7 @@ impl Routes {
         }
 
         if let Some(Reach { endpoint, .. }) = reach
+            && !is_foreign
             && !self.targets.values().any(|target| target.endpoint.is_at(&endpoint.address))
         {
             lost.push(Goal::Target(self.next_target));

@@ -267,6 +267,8 @@ pub struct Routes {
     remotes: BTreeMap<String, Remote>,
     targets: BTreeMap<u64, Target>,
     next_target: u64,
+    /// See [`Routes::set_foreign`].
+    foreign: Vec<String>,
     /// Accounts that are not pinned here, but may be on a peer: it has asked for that, or a reload
     /// has unpinned them here first.
     moved_accounts: BTreeSet<String>,
@@ -287,6 +289,7 @@ impl Routes {
             remotes: BTreeMap::new(),
             targets: BTreeMap::new(),
             next_target: 0,
+            foreign: Vec::new(),
             moved_accounts: BTreeSet::new(),
             effects: Vec::new(),
             joined_at: None,

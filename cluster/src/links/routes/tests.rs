@@ -280,3 +280,26 @@ fn a_pool_dial_that_reaches_this_server_is_repeated() {
 fn a_pool_dial_that_reaches_the_full_pool_of_another_server_pauses() {
     assert_redials_after_a_pause(&["B", "C", "C", "C", "C"]);
 }
+
+/// A wrong route came back although the other cluster had been stopped and corrected.
+#[test]
+fn a_lost_server_of_another_cluster_is_redialed_only_if_it_is_configured() {
+    for (explicit, foreign, redials) in [(false, "X", true), (false, "B", false), (true, "B", true)]
+    {
+        let (mut routes, id) = (Routes::new(settings("A"), 1), ConnectionId(1));
+        routes.add_target(
+            Endpoint { address: "10.0.0.2:6222".to_owned(), user: None },
+            explicit,
+            0,
+        );
+        routes.tick(NOW);
+        let Some(Effect::Dial(dial, _)) = routes.take_effects().pop() else { panic!("no attempt") };
+        routes.dialed(id, dial, "10.0.0.2:6222", NOW);
+        routes.info(id, settings("B").info, NOW);
+        routes.pong(id, NOW);
+
+        routes.set_foreign(vec![foreign.to_owned()]);
+        routes.closed(id, NOW);
+        assert_eq!(routes.missing().len(), usize::from(redials), "{explicit}, {foreign}");
+    }
+}

@@ -354,6 +354,10 @@ mod tests {
                 cluster.start(server);
                 cluster.converge();
             }
+            for other in 1..6 {
+                let is_foreign = cluster.log().contains(&format!("[0] does not redial ID{other}"));
+                assert_eq!(is_foreign, other >= 3, "{other}\n{}", cluster.log());
+            }
             cluster.transit().cuts.extend(border());
             cluster.converge();
             for (server, name) in sides {

@@ -138,6 +138,7 @@ impl Merge {
             return None;
         }
         let is_routed = node.cluster == cx.settings.cluster;
+        let server_id = node.server_id.clone();
         cx.nodes.mark_foreign(sender, cx.time);
 
         // A member with another id has changed its volume, and the others may be about to. If they
@@ -149,6 +150,9 @@ impl Merge {
             return (is_starting && is_routed && is_expected).then_some(Outcome::WrongDirectory);
         }
 
+        if is_routed && report.has_streams && has_streams(cx) {
+            cx.out.report_foreign_server(&server_id);
+        }
         if !leads_unused_group(cx) {
             self.unused_since = None;
             return None;

@@ -328,6 +328,13 @@ impl Host for Port<'_> {
         other.is_some_and(|other| self.router.transit.stalls.contains(&(self.server, other)))
     }
 
+    fn report_foreign_server(&mut self, server_id: &str) {
+        let line = format!("[{}] does not redial {server_id}", self.server);
+        if !self.router.log.contains(&line) {
+            self.router.log.push(line);
+        }
+    }
+
     fn nearest_clusters(&self) -> Vec<String> {
         self.router.nearest.get(&self.server).cloned().unwrap_or_default()
     }

@@ -365,7 +365,11 @@ impl Cluster {
     /// Removes a closed connection from the engine.
     pub fn closed(&self, server: &Arc<ServerConnections>, id: ConnectionId) {
         self.engine.lock().places.remove(&id);
-        self.with(server, |routes, now| routes.closed(id, now));
+        let foreign = server.core().links.foreign_servers();
+        self.with(server, |routes, now| {
+            routes.set_foreign(foreign);
+            routes.closed(id, now);
+        });
     }
 
     /// The current route settings.
