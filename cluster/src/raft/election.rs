@@ -127,7 +127,8 @@ impl Raft {
     ///
     /// The next election also needs the votes of all [assigned](Raft::assign) peers that are no
     /// members here. The evicted may have added them, and committed entries with them alone. Or
-    /// each of them takes itself for the only member.
+    /// each of them takes itself for the only member. Neither can be if each quorum of the
+    /// remaining members was a quorum before, as with two of three.
     pub fn evict(
         &mut self,
         peers: &[PeerId],
@@ -160,7 +161,10 @@ impl Raft {
             self.members.evict(&evicted, self.id, self.commit);
             self.record_removed(&before, now);
             self.assigned.retain(|peer| !evicted.contains(peer));
-            if *self.members.current() != before {
+            let keeps_quorum = self.log.last() != Position::START
+                && self.members.majority() > before.cluster_size as usize / 2
+                && self.members.current().peers.iter().all(|peer| before.peers.contains(peer));
+            if *self.members.current() != before && !keeps_quorum {
                 self.evicted_in = Some(self.log.last().term);
             }
             if let Some(recovery) = &mut self.recovery {

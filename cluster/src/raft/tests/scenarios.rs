@@ -812,6 +812,28 @@ fn a_member_whose_addition_is_not_committed_is_evicted_too() {
     assert_eq!(group.applied(0), "a");
 }
 
+/// The eviction took from two of three members the election that they would have won without it.
+#[test]
+fn a_majority_that_evicts_waits_for_no_assigned_peer_that_is_down() {
+    let mut group = Group::new(3);
+    let leader = group.leader().unwrap();
+    let rest = group.followers();
+    group.propose(leader, "a");
+    group.run(SECOND);
+    group.stop(leader);
+    group.cut.extend(rest.iter().copied());
+    group.run(30 * SECOND);
+    for at in &rest {
+        group.with(*at, |raft, now, effects| {
+            raft.assign(vec![id(rest[0]), id(rest[1]), id(3)], now, effects);
+            assert_eq!(raft.evict(&[id(leader)], now, effects), Ok(vec![id(leader)]));
+        });
+    }
+    group.cut.clear();
+    let next = group.wait_for_leader();
+    assert_eq!(group.applied(next), "a");
+}
+
 /// The first server leads alone, and is removed when it has reached only some of its new peers.
 #[test]
 fn new_peers_that_lose_their_leader_elect_the_best_log_when_all_have_voted() {
