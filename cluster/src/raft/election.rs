@@ -125,10 +125,10 @@ impl Raft {
     /// because of them. The meta layer must have removed them already. If no member is left, this
     /// server becomes the only one. Returns the peers that were evicted.
     ///
-    /// The next election also needs the votes of all [assigned](Raft::assign) peers that are no
-    /// members here. The evicted may have added them, and committed entries with them alone. Or
-    /// each of them takes itself for the only member. Neither can be if each quorum of the
-    /// remaining members was a quorum before, as with two of three.
+    /// The next election needs the votes of all [assigned](Raft::assign) peers, members or not. The
+    /// evicted may have committed entries with any one of them. Or each of them takes itself for
+    /// the only member. Neither matters if each quorum of the remaining members was a quorum
+    /// before, as with two of three.
     pub fn evict(
         &mut self,
         peers: &[PeerId],
@@ -192,12 +192,7 @@ impl Raft {
     pub(super) fn required_voters(&self) -> impl Iterator<Item = PeerId> {
         let last = self.log.last();
         let is_unsettled = self.evicted_in.is_some_and(|term| last.term <= term);
-        self.assigned.iter().copied().filter(move |peer| {
-            // The members of an empty log are only a guess.
-            is_unsettled
-                && *peer != self.id
-                && (last == Position::START || !self.members.contains(*peer))
-        })
+        self.assigned.iter().copied().filter(move |peer| is_unsettled && *peer != self.id)
     }
 
     /// Lets this member campaign before it has applied all that is committed, until the group has a

@@ -834,6 +834,38 @@ fn a_majority_that_evicts_waits_for_no_assigned_peer_that_is_down() {
     assert_eq!(group.applied(next), "a");
 }
 
+#[test]
+fn an_eviction_that_lowers_the_quorum_keeps_an_entry_that_one_remaining_member_has() {
+    let mut group = Group::new(5);
+    let leader = group.leader().unwrap();
+    let [removed, ahead, first, second] = group.followers()[..] else { panic!("four followers") };
+    group.cut.extend([first, second]);
+    group.propose(leader, "a");
+    group.run(SECOND);
+    assert_eq!(group.applied(leader), "a");
+
+    group.stop(leader);
+    group.stop(removed);
+    group.cut.extend([ahead]);
+    group.run(30 * SECOND);
+    for at in [ahead, first, second] {
+        group.with(at, |raft, now, effects| {
+            raft.assign(vec![id(ahead), id(first), id(second)], now, effects);
+            raft.evict(&[id(leader), id(removed)], now, effects).unwrap();
+        });
+    }
+
+    group.cut.clear();
+    group.cut.extend([ahead]);
+    group.run(30 * SECOND);
+    assert_eq!(group.leader(), None);
+
+    group.cut.clear();
+    assert_eq!(group.wait_for_leader(), ahead);
+    group.run(5 * SECOND);
+    assert_eq!(group.applied(first), "a");
+}
+
 /// The first server leads alone, and is removed when it has reached only some of its new peers.
 #[test]
 fn new_peers_that_lose_their_leader_elect_the_best_log_when_all_have_voted() {
