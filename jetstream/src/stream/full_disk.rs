@@ -100,7 +100,10 @@ impl Stream {
         }
         let (account, name) = (&self.context.account, &self.config.name);
         self.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
-        if self.leads() && (self.config.mirror.is_some() || !self.config.sources.is_empty()) {
+        if self.is_replicated() {
+            // New links would resume after what is stored, and repeat what is only proposed yet.
+            self.sourcing.wake_idle(now);
+        } else if self.config.mirror.is_some() || !self.config.sources.is_empty() {
             self.start_sourcing(now);
         }
     }

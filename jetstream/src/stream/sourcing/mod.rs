@@ -77,6 +77,13 @@ impl Sourcing {
         step.shift(self.withdrawn_until.iter_mut().chain(&mut self.next_withdrawal));
     }
 
+    /// Schedules the requests that links have left out during a write error.
+    pub(super) fn wake_idle(&mut self, now: Timestamp) {
+        for link in self.links.iter_mut().filter(|link| matches!(link.phase, Phase::Idle)) {
+            link.wait(std::time::Duration::ZERO, now);
+        }
+    }
+
     fn link(&self, number: usize) -> Option<&Link> {
         self.links.get(number)
     }

@@ -3,6 +3,8 @@ use crate::api::error::ErrorKind;
 use crate::config::{
     DiscardPolicy, ExternalStream, StreamConsumerSource, StreamSource, SubjectTransformConfig,
 };
+use crate::store::StoreEffect;
+use crate::store::error::StoreError;
 use crate::store::source_positions::SourcePosition;
 use crate::stream::tests::{Bench, START, config, header, seconds, sequence};
 use crate::stream::{Published, StreamContext};
@@ -1290,5 +1292,27 @@ fn a_restarted_source_dates_its_position_by_its_own_clock() {
             let start: history::HistoryStart = serde_json::from_value(start).expect("a start");
             assert_eq!(bench.stream.resume_emptied(0, &start), starts_over, "{is_dated} {start:?}");
         }
+    }
+}
+
+/// It went back to its stored position, and proposed the messages in flight again.
+#[test]
+fn a_leader_keeps_the_position_of_its_source_after_a_failed_read() {
+    for stops in [false, true] {
+        let mut bench = Bench::new(sourcing(vec![origin("O")]));
+        bench.stream.replicate(Default::default(), START);
+        bench.stream.set_leads(true, START);
+        // As after two deliveries that are proposed, and not yet committed.
+        bench.stream.sourcing.links[0].taken = 2;
+
+        let error = StoreError::ReadFailed("1.blk".to_owned());
+        if stops {
+            bench.stream.store_failed(error);
+            bench.stream.ask(0, START);
+        } else {
+            bench.stream.take_store_effect(StoreEffect::LimitsOverdue(error));
+        }
+        assert_eq!(request(&mut bench).config()["opt_start_seq"], 3, "{stops}");
+        assert!(bench.stream.trouble().is_none(), "{stops}");
     }
 }
