@@ -65,6 +65,10 @@ pub(super) fn steps_for_retained(config: &Value) -> Vec<MigrationStep> {
 }
 
 impl MigrationStep {
+    pub(super) fn is_of_retained(&self) -> bool {
+        matches!(self, Self::Configure(_) | Self::Next(_) | Self::Retain(..) | Self::Forget(_))
+    }
+
     fn request(&self, domain: &str) -> Request {
         match self {
             MigrationStep::List(offset) => api::stream_names(*offset),
@@ -142,11 +146,17 @@ impl Sessions {
             self.older.push_front((step, attempts + 1));
             return self.migrate();
         }
+        let is_copying = matches!(step, MigrationStep::Next(_) | MigrationStep::Retain(..));
         match step.next(response) {
             Ok(steps) => steps.into_iter().rev().for_each(|s| self.older.push_front((s, 0))),
             Err(text) => {
                 let text = format!("Unable to transfer what an older server has stored: {text}");
-                self.context.effect(Effect::Log(Level::Warn, text));
+                self.context.effect(Effect::Log(Level::Warn, text.clone()));
+                if is_copying {
+                    // The limit of the last step would remove what is not copied, and a copy that
+                    // is made later would replace what clients have retained meanwhile.
+                    return self.fail_setup(&text);
+                }
             }
         }
         self.migrate();

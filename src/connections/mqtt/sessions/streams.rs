@@ -164,24 +164,25 @@ impl Sessions {
                 self.older.clear();
                 self.advance_all();
             }
-            Some(text) => {
-                // The next client tries again.
-                self.streams = Streams::Unknown;
-                for session in self.sessions.values_mut() {
-                    let running = session.flow.take().map(|flow| flow.job);
-                    for job in running.into_iter().chain(session.jobs.drain(..)) {
-                        if let Task::Connect(_) | Task::Subscribe(_) | Task::Unsubscribe(_) =
-                            job.work
-                        {
-                            self.context.notify(job.connection, Outcome::Failed(text.clone()));
-                        }
-                    }
-                    session.evicting = None;
-                }
-                self.sessions
-                    .retain(|_, session| session.connection.is_some() || session.will.is_some());
-            }
+            Some(text) => self.fail_setup(&text),
         }
+    }
+
+    /// Refuses the clients that wait for the streams. The next one tries again.
+    pub(super) fn fail_setup(&mut self, text: &str) {
+        // The next lookup plans these anew.
+        self.older.retain(|(step, _)| !step.is_of_retained());
+        self.streams = Streams::Unknown;
+        for session in self.sessions.values_mut() {
+            let running = session.flow.take().map(|flow| flow.job);
+            for job in running.into_iter().chain(session.jobs.drain(..)) {
+                if let Task::Connect(_) | Task::Subscribe(_) | Task::Unsubscribe(_) = job.work {
+                    self.context.notify(job.connection, Outcome::Failed(text.to_owned()));
+                }
+            }
+            session.evicting = None;
+        }
+        self.sessions.retain(|_, session| session.connection.is_some() || session.will.is_some());
     }
 
     /// Marks the streams as ready and runs the waiting jobs.

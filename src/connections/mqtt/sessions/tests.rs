@@ -886,6 +886,27 @@ fn what_older_servers_have_left_is_taken_over_before_clients_are_served() {
 }
 
 #[test]
+fn a_failed_migration_keeps_retained_messages_for_the_next_attempt() {
+    for refused in ["STREAM.MSG.GET.$MQTT_rmsgs", "$MQTT.rmsgs.b"] {
+        let mut world = World::new();
+        world.streams.messages.insert("$MQTT_rmsgs".to_owned(), Messages::new());
+        for (at, subject) in [(1001, "a"), (1002, "b"), (1003, "c")] {
+            let message = json!({"subject": subject, "msg": "aGk=", "flags": 1}).to_string();
+            world.streams.older.insert(at, message);
+        }
+        world.streams.sequence = 2000;
+        world.streams.refuses = Some(refused);
+        world.connect(1, "sub", false);
+        assert!(matches!(world.last(), Outcome::Failed(_)), "{refused}");
+
+        world.streams.refuses = None;
+        world.connect(2, "sub", false);
+        assert!(!world.present().0);
+        assert_eq!(world.streams.messages["$MQTT_rmsgs"].len(), 3, "{refused}");
+    }
+}
+
+#[test]
 fn a_client_that_takes_no_retained_messages_does_not_block_its_successor() {
     for leaves in [true, false] {
         let mut world = World::new();
