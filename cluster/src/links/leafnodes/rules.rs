@@ -23,6 +23,14 @@ const MQTT_SESSIONS: [&str; 6] = [
     "$MQTT.deliver.>",
     "$MQTT.sub.>",
 ];
+/// The acknowledgements of MQTT sessions, in both formats. The consumers of a shared subscription,
+/// and of a client id's PUBRELs, have the same names on both sides.
+const MQTT_ACKS: [&str; 4] = [
+    "$JS.ACK.$MQTT_msgs.>",
+    "$JS.ACK.$MQTT_out.>",
+    "$JS.ACK._.*.$MQTT_msgs.>",
+    "$JS.ACK._.*.$MQTT_out.>",
+];
 
 /// So many queue groups of an incoming message are looked at. A peer lists only allowed ones.
 const MAX_CHECKED_QUEUES: usize = 64;
@@ -353,6 +361,9 @@ impl Rules {
         if own_domain.is_empty() && dials {
             self.out.deny(MQTT_SESSIONS);
             self.taken.deny(MQTT_SESSIONS);
+            for subjects in [&mut self.out, &mut self.told, &mut self.taken] {
+                subjects.deny(MQTT_ACKS);
+            }
         } else {
             self.out.deny([mqtt_records(own_domain).as_str()]);
         }
@@ -497,6 +508,20 @@ mod tests {
             let rules = Subjects::new(Some(&lists(&["$JS.hub.API.>", "old.>"], &[deny])));
             let allows = |strict| rules.allow_mapped(subject.as_bytes(), mapped.as_bytes(), strict);
             assert_eq!([false, true].map(allows), expected, "{subject} without {deny}");
+        }
+    }
+
+    #[test]
+    fn separate_mqtt_sessions_do_not_acknowledge_each_others_messages() {
+        let mut rules = Rules::of_acceptor(None, None, &[]);
+        rules.separate_mqtt_sessions("", true);
+        for (names, crosses) in
+            [("$MQTT_msgs.c", false), ("_.hash.$MQTT_out.c", false), ("S.c", true)]
+        {
+            let ack = format!("$JS.ACK.{names}.1.1.1.1.0");
+            for subjects in [&rules.out, &rules.told, &rules.taken] {
+                assert_eq!(subjects.allow_message(ack.as_bytes()), crosses, "{ack}");
+            }
         }
     }
 }
