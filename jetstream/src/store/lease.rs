@@ -305,6 +305,7 @@ impl Store for LeasedStore {
         fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()>;
         fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64>;
         fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
+        fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
         fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;
         fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>>;
         fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()>;

@@ -248,7 +248,8 @@ impl FileStore {
                     break 'blocks;
                 }
 
-                if let Some(removed) = self.take_out(seq, Removal::Request)? {
+                let taken = self.take_out(seq, Removal::Request);
+                if let Some(removed) = taken.inspect_err(|_| self.report_many(messages, bytes))? {
                     messages += 1;
                     bytes += removed.bytes;
                     last_removed = seq;
@@ -423,7 +424,11 @@ impl FileStore {
             && let Some(first) = block.next_live(block.first.seq)
             && first < seq
         {
-            match self.take_out(first, if rewrite { Removal::Replay } else { Removal::Request })? {
+            let removal = if rewrite { Removal::Replay } else { Removal::Request };
+            match self
+                .take_out(first, removal)
+                .inspect_err(|_| self.report_many(messages, bytes))?
+            {
                 Some(removed) => {
                     messages += 1;
                     bytes += removed.bytes;
