@@ -32,12 +32,22 @@ pub fn read_ahead(file: &File) {
     let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
 }
 
+/// Advises the kernel to drop the file's clean pages, so that the next read asks the disk.
+pub fn evict(file: &File) {
+    // Refused advice leaves the read to the cache.
+    let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+}
+
 /// Makes everything below `dir` durable, by syncing its file system.
 ///
 /// # Errors
 /// The directory cannot be opened, or the disk reports an error.
 pub fn sync_tree(dir: &Path) -> io::Result<()> {
-    Ok(nix::unistd::syncfs(File::open(dir)?)?)
+    match nix::unistd::syncfs(File::open(dir)?) {
+        // A sandbox may lack the call, or forbid it.
+        Err(Errno::ENOSYS | Errno::EPERM) => crate::tree::sync_each(dir),
+        synced => synced.map_err(io::Error::from),
+    }
 }
 
 /// The machine's memory in bytes. Does not need `/proc/meminfo`, which hardened services cannot

@@ -324,6 +324,86 @@ fn a_hub_that_stops_withdraws_its_domain_and_waits_for_a_round_trip() {
     assert_eq!(all_done.try_recv(), Err(TryRecvError::Disconnected));
 }
 
+/// The empty status of a pull deleted the stream that its reply subject named.
+#[test]
+fn no_answer_reaches_the_api_under_any_name() {
+    let mut rig = Rig::new(
+        r#"accounts {
+          V { users: [{ user: v, password: p }], exports: [{ service: "$JS.API.>" }, { service: echo }] }
+          A { users: [{ user: a, password: p }], imports: [
+            { service: { account: V, subject: "$JS.API.>" }, to: "v.>" }
+            { service: { account: V, subject: echo } }
+          ] }
+        }"#,
+    );
+    let [victim, tenant] = ["v", "a"].map(|user| {
+        let login = format!("CONNECT {{\"user\":\"{user}\",\"pass\":\"p\",\"verbose\":false}}\r\n");
+        rig.connect(Listener::Client, &(login + "SUB $JS.API.> 1\r\n"))
+    });
+
+    let core = rig.server.core().clone();
+    let account = core.account("A").expect("configured");
+    let shard = internal::Client::new(&core, Kind::JetStream, &account, &Inbox::new());
+    let mut publisher = Publisher::new(core);
+    for (subject, api) in [("$JS.API.STREAM.DELETE.S", tenant), ("v.STREAM.DELETE.S", victim)] {
+        for (reply, arrives) in [("", false), ("$JS.FC.S.c.x", false), ("$JSC.R.x", true)] {
+            let message = Outgoing {
+                subject: subject.as_bytes(),
+                reply: reply.as_bytes(),
+                ..Outgoing::default()
+            };
+            publisher.publish(&shard, &message);
+            publisher.hand_over();
+            assert_eq!(rig.ask(api, "").contains("DELETE"), arrives, "{subject} {reply}");
+        }
+    }
+
+    rig.ask(victim, "SUB echo 2\r\n");
+    rig.ask(tenant, "PUB echo v.STREAM.DELETE.S 0\r\n\r\n");
+    let request = rig.ask(victim, "");
+    let reply = request.split(' ').find(|word| word.starts_with("_R_.")).expect("a request");
+    assert!(!rig.ask(victim, &format!("PUB {reply} 0\r\n\r\n")).contains("DELETE"));
+}
+
+#[test]
+fn a_hub_that_stops_ends_a_pull_only_for_its_sender() {
+    let mut rig = Rig::new("leafnodes { port: 1 }");
+    let bystander = rig.client("SUB jobs.* 1\r\n");
+    let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\",\"headers\":true}\r\n");
+    rig.ask(leaf, "LS+ jobs.own\r\n");
+    assert!(rig.server.core().lifetime.begin_shutdown());
+
+    let body = r#"{"batch":3,"expires":30000000000,"idle_heartbeat":1000000000}"#;
+    let size = body.len();
+    for (reply, is_ended) in [("jobs.own", true), ("jobs.other", false)] {
+        let pull = format!("LMSG $JS.API.CONSUMER.MSG.NEXT.S.c {reply} {size}\r\n{body}\r\n");
+        assert_eq!(rig.ask(leaf, &pull).contains("409 Server Shutdown"), is_ended, "{reply}");
+        assert_eq!(rig.ask(bystander, ""), "", "{reply}");
+    }
+}
+
+#[test]
+fn a_leafnode_that_is_a_user_cannot_ask_the_authorization_service() {
+    let issuer = nkeys::KeyPair::new_account().public_key();
+    for (own_login, may) in [("", false), ("authorization { user: a, password: p }", true)] {
+        let mut rig = Rig::new(&format!(
+            "leafnodes {{\n port: 1\n {own_login}\n }}\n\
+             authorization {{\n users: [{{ user: a, password: p }}]\n\
+             auth_callout {{ issuer: {issuer}, auth_users: [a] }}\n }}"
+        ));
+        let login = "CONNECT {\"user\":\"a\",\"pass\":\"p\"}\r\n";
+        let service = rig.connect(Listener::Client, login);
+        let leaf = rig.connect(Listener::Leaf, login);
+        rig.ask(service, "SUB $SYS.REQ.USER.AUTH 1\r\nSUB other 2\r\n");
+
+        let told = rig.ask(leaf, "LMSG $SYS.REQ.USER.AUTH r 0\r\n\r\nLMSG other 0\r\n\r\n");
+        assert!(may || !told.contains("USER.AUTH"), "{told}");
+        let got = rig.ask(service, "");
+        assert!(got.contains("MSG other"), "{got}");
+        assert_eq!(got.contains("USER.AUTH"), may, "{got}");
+    }
+}
+
 #[test]
 fn an_imported_pull_identifies_its_inbox_without_naming_it() {
     let mut rig = Rig::new(
@@ -455,6 +535,24 @@ mod routed_replies {
         rig.ask(own, &format!("LMSG news {PREFIX}alarm 0\r\n\r\n"));
         for link in [route, importer] {
             assert!(rig.ask(link, "").contains(" news alarm 0\r\n"));
+        }
+    }
+
+    #[test]
+    fn the_prefix_of_a_consumer_is_passed_on_only_to_a_leafnode_that_takes_it() {
+        for (takes, prefix) in [(false, ""), (true, PREFIX)] {
+            let mut rig = Rig::new(CONFIG);
+            let route = rig.route("R", "");
+            let login = r#""name":"a","user":"a","pass":"p""#;
+            let hello = format!("CONNECT {{{login},\"routed_acks\":{takes}}}\r\n");
+            let leaf = rig.connect(Listener::Leaf, &hello);
+            rig.ask(leaf, "LS+ news\r\n");
+
+            for reply in ["$JS.ACK.S.C.1.1.1.1.0@stored", "$JS.FC.S.C.x"] {
+                rig.ask(route, &format!("RMSG A news {PREFIX}{reply} 0\r\n\r\n"));
+                let output = rig.ask(leaf, "");
+                assert!(output.contains(&format!("LMSG news {prefix}{reply} 0\r\n")), "{output}");
+            }
         }
     }
 

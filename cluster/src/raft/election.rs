@@ -32,6 +32,8 @@ const QUICK_TERMS: Term = Term(4);
 /// The state of a candidate.
 pub(super) struct Candidate {
     votes: Tally,
+    /// The [`Raft::required_voters`] that have voted for it.
+    approvals: Vec<PeerId>,
     /// The candidate's own vote is durable. It cannot win before.
     is_saved: bool,
     /// When the request is repeated. `Time::MAX` until it may be sent.
@@ -121,7 +123,12 @@ impl Raft {
 
     /// Removes members without writing a log entry, from a managed group that cannot elect a leader
     /// because of them. The meta layer must have removed them already. If no member is left, this
-    /// server becomes the only one, so no other may be assigned. Returns the peers that were evicted.
+    /// server becomes the only one. Returns the peers that were evicted.
+    ///
+    /// The next election needs the votes of all [assigned](Raft::assign) peers, members or not. The
+    /// evicted may have committed entries with any one of them. Or each of them takes itself for
+    /// the only member. Neither matters if each quorum of the remaining members was a quorum
+    /// before, as with two of three.
     pub fn evict(
         &mut self,
         peers: &[PeerId],
@@ -153,6 +160,13 @@ impl Raft {
         if !evicted.is_empty() {
             self.members.evict(&evicted, self.id, self.commit);
             self.record_removed(&before, now);
+            self.assigned.retain(|peer| !evicted.contains(peer));
+            let keeps_quorum = self.log.last() != Position::START
+                && self.members.majority() > before.cluster_size as usize / 2
+                && self.members.current().peers.iter().all(|peer| before.peers.contains(peer));
+            if *self.members.current() != before && !keeps_quorum {
+                self.evicted_in = Some(self.log.last().term);
+            }
             if let Some(recovery) = &mut self.recovery {
                 recovery.forget(&evicted);
             }
@@ -160,6 +174,25 @@ impl Raft {
             self.log.write(super::types::LogWrite::Peers(members), effects);
         }
         Ok(evicted)
+    }
+
+    /// Lets a joining member campaign with its empty log, because the peer that was to fill it is
+    /// removed. It needs the votes of all assigned peers, so it wins only if none has an entry.
+    /// Returns whether the member was still joining.
+    pub fn stop_joining(&mut self, now: Time) -> bool {
+        if !self.joining {
+            return false;
+        }
+        self.evicted_in = Some(self.log.last().term);
+        self.set_observer(false, now);
+        true
+    }
+
+    /// The peers whose votes a candidate needs besides a quorum; see [`Raft::evict`].
+    pub(super) fn required_voters(&self) -> impl Iterator<Item = PeerId> {
+        let last = self.log.last();
+        let is_unsettled = self.evicted_in.is_some_and(|term| last.term <= term);
+        self.assigned.iter().copied().filter(move |peer| is_unsettled && *peer != self.id)
     }
 
     /// Lets this member campaign before it has applied all that is committed, until the group has a
@@ -174,6 +207,10 @@ impl Raft {
         if self.observer || (self.applied < self.commit && !self.campaigns_unapplied) {
             self.election_due = now + self.parameters.campaign_retry;
             if !self.has_live_leader(now) {
+                // The layer above helps a group only once it is known to have no leader.
+                if self.managed && self.leader().is_some() {
+                    self.become_follower(now, effects);
+                }
                 self.call_leader(effects);
             }
         } else if !self.is_needed_as_candidate() {
@@ -250,17 +287,28 @@ impl Raft {
         self.wake_as_leader(now);
     }
 
-    /// Handles the entry `index`, which names this member as the successor. An observer declines.
+    /// Handles the entry `index`, which names this member as the successor. An observer declines,
+    /// and so does an unfit member.
     pub(super) fn on_transfer(&mut self, index: Index, now: Time, effects: &mut Effects) {
-        if !self.observer {
-            self.transfer = true;
-            self.election_due = now + self.parameters.transfer_timeout;
-        } else if self.has_extensions {
+        let declines = self.has_extensions && (self.observer || self.fitness.is_unfit);
+        if declines {
             self.send_extension(None, ExtensionKind::TransferDeclined, (0, index), effects);
+        }
+        if !self.observer {
+            let delay =
+                if declines { self.unfit_delay() } else { self.parameters.transfer_timeout };
+            self.transfer = true;
+            self.election_due = now + delay;
         }
     }
 
-    /// Campaigns in place of a successor that has declined. The former leader goes last.
+    /// How long an unfit member leaves the election after a declined transfer to the others.
+    fn unfit_delay(&mut self) -> Time {
+        2 * self.parameters.campaign_retry + self.random.between(self.parameters.campaign_timeout)
+    }
+
+    /// Campaigns in place of a successor that has declined. The other followers go first, then the
+    /// former leader, then the unfit members.
     pub(super) fn on_declined_transfer(&mut self, message: Extension, now: Time) {
         let is_current =
             message.term == self.hard_state.term && self.members.contains(message.from);
@@ -270,7 +318,10 @@ impl Raft {
 
         self.end_quiescence(now);
         self.transfer = true;
-        if self.handed_over_in == Some(message.term) {
+        if self.fitness.is_unfit {
+            let due = now + self.unfit_delay();
+            self.election_due = self.election_due.min(due);
+        } else if self.handed_over_in == Some(message.term) {
             self.election_due = self.election_due.min(now + self.parameters.campaign_retry);
         } else {
             self.campaign(now);
@@ -335,8 +386,12 @@ impl Raft {
         // candidate.
         let repeat_due = if self.initializing { now } else { Time::MAX };
 
-        self.role =
-            Role::Candidate(Candidate { votes: Tally::default(), is_saved: false, repeat_due });
+        self.role = Role::Candidate(Candidate {
+            votes: Tally::default(),
+            approvals: Vec::new(),
+            is_saved: false,
+            repeat_due,
+        });
         self.election_due = now + self.random.between(self.parameters.election_timeout);
         let term = Term(self.hard_state.term.0.saturating_add(1));
         self.set_hard_state(HardState { term, vote: Some(self.id) }, effects);
@@ -497,10 +552,19 @@ impl Raft {
     }
 
     fn count(&mut self, voter: PeerId, vote: Vote, now: Time, effects: &mut Effects) {
-        if self.may_vote(voter)
-            && let Role::Candidate(candidate) = &mut self.role
-        {
+        let is_member = self.may_vote(voter);
+        let is_required = self.required_voters().any(|peer| peer == voter);
+        let Role::Candidate(candidate) = &mut self.role else { return };
+        if is_member {
             candidate.votes.take(voter, vote);
+        }
+        if is_required && !candidate.approvals.contains(&voter) {
+            if vote == Vote::Refused {
+                return self.campaign(now);
+            }
+            candidate.approvals.push(voter);
+        }
+        if is_member || is_required {
             self.decide(now, effects);
         }
     }
@@ -518,8 +582,10 @@ impl Raft {
         let majority = self.rescue.map_or_else(|| self.members.majority(), |(quorum, _)| quorum);
         let mut dropped = self.dropped.clone();
         dropped.retain(|peer| self.members.contains(*peer));
+        let is_approved = self.required_voters().all(|peer| candidate.approvals.contains(&peer));
 
         match candidate.votes.outcome(majority, members, &dropped) {
+            Outcome::Won if !is_approved => {}
             Outcome::Won => {
                 if candidate.votes.outcome(majority, members, &[]) != Outcome::Won {
                     effects.notice(Notice::ElectedWithout(dropped));

@@ -204,6 +204,10 @@ impl Store for LeasedStore {
         self.store.with(|store| store.set_replicated(is_replica));
     }
 
+    fn lost_between(&mut self, first: u64, last: u64) -> Vec<u64> {
+        self.store.with(|store| store.lost_between(first, last)).unwrap_or_default()
+    }
+
     fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {
         self.store.with(|store| store.forget_lost(first, last));
     }
@@ -301,6 +305,7 @@ impl Store for LeasedStore {
         fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()>;
         fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64>;
         fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
+        fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
         fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;
         fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>>;
         fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()>;

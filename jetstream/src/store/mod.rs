@@ -20,6 +20,7 @@ pub mod deletes;
 pub mod error;
 pub mod file;
 pub mod filter;
+pub(crate) mod former_sources;
 pub(crate) mod lease;
 pub mod limits;
 pub(crate) mod markers;
@@ -269,6 +270,9 @@ pub enum StoreEffect {
     },
     /// The disk has refused to read messages, which may be intact. The reader gets the error too.
     ReadFailed(StoreError),
+    /// A change has succeeded, but the messages that limits remove for it could not be read. The
+    /// store refuses messages and removals with this error until [`Store::try_again`] succeeds.
+    LimitsOverdue(StoreError),
     /// A warning for the log.
     Warn {
         /// The text, without a prefix.
@@ -372,7 +376,8 @@ pub trait Store: Send {
         now: Timestamp,
     ) -> StoreResult<()>;
 
-    /// Retries a write that failed with a transient error, usually a full disk.
+    /// Retries a write that failed with a transient error, usually a full disk, and the removals
+    /// of [`StoreEffect::LimitsOverdue`].
     ///
     /// # Errors
     /// Why nothing can be stored: there is still no room, or something else is wrong.
@@ -622,6 +627,11 @@ pub trait Store: Send {
         Ok(0)
     }
 
+    /// The sequences from `first` to `last` whose messages are lost, lowest first.
+    fn lost_between(&mut self, _first: u64, _last: u64) -> Vec<u64> {
+        Vec::new()
+    }
+
     /// Counts the lost messages from `first` to `last` as deleted.
     fn forget_lost(&mut self, _first: StreamSequence, _last: StreamSequence) {}
 
@@ -629,6 +639,11 @@ pub trait Store: Send {
     /// messages become lost ones. `None` at the end.
     fn scrub(&mut self, _from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
         Ok(None)
+    }
+
+    /// Like [`Store::scrub`], but past the page cache, which may hide damage on the disk.
+    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+        self.scrub(from)
     }
 
     /// Removes the sequences that another replica has deleted.

@@ -15,8 +15,9 @@
 //! A Go server writes no such entries, and passes no positions to replicas or backups. The position
 //! of a source that it leaves out is *lost*: its messages may have been stored and removed.
 
-use crate::config::{StreamConfig, StreamSource};
+use crate::config::{RetentionPolicy, StreamConfig, StreamSource};
 use crate::headers;
+use crate::store::former_sources::{FormerSources, Predecessor, removed_sources};
 use crate::store::timewheel::{WheelDecodeError, put_header, take_header};
 use crate::stream::sourcing::names::index_name;
 use crate::util::time::Timestamp;
@@ -26,6 +27,11 @@ use std::collections::BTreeMap;
 
 /// From this many positions on, no source is added that is not configured. Twice a stream's limit.
 const MAX_POSITIONS: usize = 2_000;
+/// Nor is one added if the index names would take more than this: a publisher can make them up.
+/// Twice the limit of a stream's configuration.
+const MAX_NAMES_BYTES: usize = 1024 * 1024;
+/// The longest identity of an origin. Those that servers make have 8 bytes.
+pub(crate) const MAX_IDENTITY_BYTES: usize = 64;
 
 /// The last message of a source that was stored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -49,6 +55,7 @@ pub type ExportedPositions = BTreeMap<String, Option<SourcePosition>>;
 pub struct SourcePositions {
     /// All configured sources. `None` if the position is lost.
     sources: BTreeMap<Vec<u8>, Option<SourcePosition>>,
+    former: FormerSources,
     /// A scratch buffer for the index name, reused for each sourced message.
     wanted: Vec<u8>,
 }
@@ -71,6 +78,29 @@ impl SourcePositions {
                 (name, position)
             })
             .collect();
+    }
+
+    /// Follows an update of the configuration, and remembers how far the removed sources had come.
+    pub(crate) fn update(&mut self, old: &StreamConfig, new: &StreamConfig) {
+        for (name, key) in removed_sources(old, new) {
+            if let Some(position) = self.get(&name).cloned() {
+                self.former.insert(key.as_bytes(), position);
+            }
+        }
+        if new.retention == RetentionPolicy::Limits {
+            self.former = FormerSources::default();
+        }
+        self.follow(&new.sources);
+    }
+
+    /// The former sources whose messages `source` does not store again.
+    pub(crate) fn predecessors(&self, source: &StreamSource) -> Vec<Predecessor> {
+        self.former.predecessors(source)
+    }
+
+    /// Whether any former source is remembered.
+    pub(crate) fn has_former(&self) -> bool {
+        self.former.entries().next().is_some()
     }
 
     /// Adds the sources that are new.
@@ -114,7 +144,7 @@ impl SourcePositions {
         }
 
         let sequence = std::str::from_utf8(sequence).ok().and_then(|digits| digits.parse().ok());
-        let identity = fields.nth(1).unwrap_or_default();
+        let identity = usable_identity(fields.nth(1));
         if let (Some(position), Some(sequence)) = (self.sources.get_mut(&self.wanted), sequence) {
             let position = position.get_or_insert_default();
             position.sequence = sequence;
@@ -142,9 +172,15 @@ impl SourcePositions {
         if position.stored.is_zero() && self.get(&index_name).is_some_and(is_same) {
             return;
         }
-        if self.sources.len() < MAX_POSITIONS || self.sources.contains_key(index_name.as_bytes()) {
+        if self.sources.contains_key(index_name.as_bytes()) || self.has_room_for(&index_name) {
             self.sources.insert(index_name.into_bytes(), Some(position));
         }
+    }
+
+    fn has_room_for(&self, index_name: &str) -> bool {
+        self.sources.len() < MAX_POSITIONS
+            && self.sources.keys().map(Vec::len).sum::<usize>() + index_name.len()
+                <= MAX_NAMES_BYTES
     }
 
     /// Completes an index name from a header in which the Go server has cut the destinations off at
@@ -172,16 +208,22 @@ impl SourcePositions {
 
     /// All positions, for another store of the same stream.
     pub fn export(&self) -> ExportedPositions {
-        let text = |name| String::from_utf8_lossy(name).into_owned();
-        self.sources.iter().map(|(name, position)| (text(name), position.clone())).collect()
+        let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
+        let present = self.sources.iter().map(|(name, at)| (text(name), at.clone()));
+        let former = self.former.entries().map(|(key, at)| (text(key), Some(at.clone())));
+        present.chain(former).collect()
     }
 
     /// Takes over the positions of the store from which this one has got its messages. Without
     /// them, the positions that those messages have not shown are lost.
     pub fn import(&mut self, exported: Option<ExportedPositions>) {
-        match exported {
-            Some(all) => self.sources.extend(all.into_iter().map(|(name, at)| (name.into(), at))),
-            None => self.forget(|position| position.sequence == 0),
+        let Some(all) = exported else { return self.forget(|position| position.sequence == 0) };
+        for (name, position) in all {
+            if !FormerSources::is_key(name.as_bytes()) {
+                self.sources.insert(name.into_bytes(), position);
+            } else if let Some(position) = position {
+                self.former.insert(name.as_bytes(), position);
+            }
         }
     }
 
@@ -190,6 +232,7 @@ impl SourcePositions {
         for position in self.sources.values_mut() {
             position.take_if(|position| is_lost(position));
         }
+        self.former.forget(is_lost);
     }
 
     /// The positions that are not lost.
@@ -204,22 +247,23 @@ impl SourcePositions {
 
     /// The content of `sources.db`; `None` when nothing is known.
     pub fn encode(&self, stamp: u64) -> Option<Vec<u8>> {
-        let count = self.recorded().count();
+        let saved = || self.recorded().chain(self.former.entries());
+        let count = saved().count();
         if count == 0 {
             return None;
         }
         let mut file = Vec::new();
         put_header(&mut file, count, stamp);
-        for (name, position) in self.recorded() {
+        for (name, position) in saved() {
             put_entry(&mut file, name, position);
         }
-        if self.recorded().any(|(_, position)| !position.stored.is_zero()) {
-            file.extend(self.recorded().flat_map(|(_, it)| it.stored.nanos().to_le_bytes()));
+        if saved().any(|(_, position)| !position.stored.is_zero()) {
+            file.extend(saved().flat_map(|(_, it)| it.stored.nanos().to_le_bytes()));
         }
         Some(file)
     }
 
-    /// Takes over what `sources.db` knows of the configured sources; returns the stamp.
+    /// Takes over what `sources.db` knows of configured and former sources; returns the stamp.
     ///
     /// # Errors
     /// What is wrong with the file, as the log tells it. Nothing is taken over then.
@@ -241,10 +285,17 @@ impl SourcePositions {
             }
             if let Some(known) = self.sources.get_mut(name) {
                 *known = Some(position);
+            } else if FormerSources::is_key(name) {
+                self.former.insert(name, position);
             }
         }
         Ok(stamp)
     }
+}
+
+/// The identity in a field of a header. It is unknown, and so empty, if no server has made it.
+pub(crate) fn usable_identity(field: Option<&[u8]>) -> &[u8] {
+    field.filter(|it| it.len() <= MAX_IDENTITY_BYTES && it.is_ascii()).unwrap_or_default()
 }
 
 /// The origin, filters and destinations in a `Nats-Stream-Source`, if it sets a position.
@@ -445,5 +496,17 @@ mod tests {
         let mut read = positions();
         assert_eq!(read.decode(&known.encode(9).expect("entries")), Ok(9));
         assert_eq!(read.get("B b.* >"), Some(&position));
+    }
+
+    #[test]
+    fn forged_headers_leave_a_bounded_state() {
+        let mut positions = positions();
+        let long = "x".repeat(30_000);
+        for number in 0..100 {
+            record(&mut positions, &format!("{number}{long} 7 > > a {long}"));
+        }
+        record(&mut positions, &format!("A 7 > > a {long}"));
+        assert_eq!(positions.get("A > >"), Some(&at(7, "")));
+        assert!(positions.encode(1).expect("entries").len() < MAX_NAMES_BYTES + 1_000);
     }
 }

@@ -67,7 +67,10 @@ impl Stream {
         // Resource limits were already checked for batches.
         let is_single = matches!(member, BatchMember::No);
         let is_in_atomic = matches!(member, BatchMember::Atomic { .. });
-        if is_single && self.context.resources.server_exhausted(storage) {
+        if is_single
+            && self.context.resources.server_exhausted(storage)
+            && !self.is_within_allowance(proposal, 0)
+        {
             self.warn(format!("JetStream {storage} resource limits exceeded for server"));
             return self.refuse(&proposal.reply, ErrorKind::InsufficientResources.into());
         }
@@ -90,6 +93,7 @@ impl Stream {
         let replicas = self.config.num_replicas;
         if is_single
             && let Err(error) = self.context.resources.account_allows(storage, replicas, size)
+            && !self.is_within_allowance(proposal, 0)
         {
             self.warn(format!(
                 "JetStream {} resource limits exceeded for account: {}",
@@ -351,6 +355,11 @@ impl Stream {
                 .any(|kind| error.is(*kind));
             if is_read && self.is_replicated() && self.guarantees.reads == ReadConsistency::Strong {
                 self.outbox.push(StreamEffect::SendAfterRead(response));
+            } else if error.is(ErrorKind::StreamStoreFailed)
+                && error == ErrorKind::StreamStoreFailed.with(StoreError::MaxMessagesPerSubject)
+            {
+                // This tells a publisher that its earlier attempt is stored, like an acknowledgement.
+                self.send_held(response);
             } else {
                 self.outbox.hold(self.last_sequence, response, OnFailure::Send);
             }
@@ -365,11 +374,15 @@ impl Stream {
         size: u64,
         error: StoreError,
     ) -> Published {
+        self.record_refusal(error.clone(), size);
+        self.refuse(reply, ErrorKind::StreamStoreFailed.with(error))
+    }
+
+    fn record_refusal(&mut self, error: StoreError, size: u64) {
         if self.failure.refusal().is_none() {
             self.report_failure(&error);
         }
-        self.failure.refused(error.clone(), size);
-        self.refuse(reply, ErrorKind::StreamStoreFailed.with(error))
+        self.failure.refused(error, size);
     }
 
     /// Handles a store error: a limit refuses the message, a failure stops the stream.
@@ -422,6 +435,16 @@ impl Stream {
         Published::Failed(error)
     }
 
+    /// Like [`Stream::store_failed`], for a step of the start. No retry repeats that step, so a
+    /// failed read lasts too.
+    pub(crate) fn start_failed(&mut self, mut error: StoreError) {
+        if matches!(error, StoreError::ReadFailed(_)) {
+            self.failure = Default::default();
+            error = error.into_lasting();
+        }
+        self.store_failed(error);
+    }
+
     fn report_failure(&mut self, error: &StoreError) {
         self.warn(format!(
             "JetStream failed to store a msg on stream '{} > {}': {error}",
@@ -468,6 +491,12 @@ impl Stream {
                 self.record_unreadable(messages, first, last);
             }
             StoreEffect::ReadFailed(error) => self.incidents.read_failed(&error),
+            StoreEffect::LimitsOverdue(error) => {
+                // A refusal starts the retries, which must not end a lasting failure.
+                if self.write_error().is_none_or(StoreError::is_passing) {
+                    self.record_refusal(error, 0);
+                }
+            }
             StoreEffect::Warn { text } => {
                 let (account, name) = (&self.context.account, &self.config.name);
                 self.warn(format!("JetStream stream '{account} > {name}': {text}"));

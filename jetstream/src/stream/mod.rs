@@ -21,6 +21,7 @@
 
 mod ack;
 mod advisory;
+mod allowance;
 mod apply;
 mod batch;
 mod check;
@@ -59,6 +60,7 @@ pub use check::{Proposal, Refusal};
 pub use context::StreamContext;
 pub use dedupe::RemovedId;
 pub use direct_get::{DirectGet, GetRequest, Reading};
+pub use incidents::loss_acceptance;
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use reach::Reach;
 pub use removal::{LARGE, PurgedStore};
@@ -135,6 +137,8 @@ pub struct Stream {
     sourcing: Sourcing,
     /// Deferred purges of a large stream, mostly rollups, for the driver to run.
     rollups: VecDeque<PurgeRequest>,
+    /// The deferred purges of an unreplicated stream that run again when it resumes.
+    failed_rollups: Vec<PurgeRequest>,
     /// Bytes of messages removed since the stream was opened.
     removed_bytes: u64,
     /// Messages that expired, which the store left for the stream to remove.
@@ -195,6 +199,7 @@ impl Stream {
             fast: FastBatches::default(),
             sourcing: Sourcing::default(),
             rollups: VecDeque::new(),
+            failed_rollups: Vec::new(),
             removed_bytes: 0,
             expired: VecDeque::new(),
             internal: VecDeque::new(),
@@ -215,7 +220,7 @@ impl Stream {
     pub fn start(&mut self, now: Timestamp) {
         self.start_id_recovery(now);
         if let Err(error) = self.end_fired_schedule() {
-            self.store_failed(error);
+            self.start_failed(error);
         }
         self.start_sourcing(now);
         self.settle(now);

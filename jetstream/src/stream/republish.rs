@@ -6,7 +6,7 @@ use super::message::Outbound;
 use crate::config::{RePublish, StreamConfig};
 use crate::headers;
 use crate::quote::quote;
-use crate::reserved::Sender;
+use crate::reserved::{Sender, is_reserved_destination};
 use crate::store::Stored;
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
@@ -62,7 +62,10 @@ impl Stream {
             }
             other => other.ok()?,
         };
-        if !is_valid_publish_subject(&destination) || !Sender::Client.may_publish(&destination) {
+        if !is_valid_publish_subject(&destination)
+            || !Sender::Client.may_publish(&destination)
+            || is_reserved_destination(&destination)
+        {
             self.warn(format!(
                 "Stream '{} > {}' suppressing republish with invalid subject {}",
                 self.context.account,
@@ -83,7 +86,7 @@ impl Stream {
         stored_header: &Bytes,
         stored: &Stored,
     ) -> Outbound {
-        let mut header = open_block(stored_header, 128);
+        let mut header = open_block(&headers::without_conditions(stored_header), 128);
         put(&mut header, headers::STREAM, &self.config.name);
         put_bytes(&mut header, headers::SUBJECT, &proposal.subject);
         put(&mut header, headers::SEQUENCE, stored.sequence);

@@ -6,12 +6,14 @@
 //! [`Event`] arrives. [Publishing](super::publish) pauses it while a stream has no leader.
 
 use super::held_requests::HeldRequests;
+use super::id_writer::IdWriter;
 use super::names::IdHash;
 use super::publish::{LastTopic, Lazy, Staged};
 use super::record::is_shared_ack;
 use super::service::{MqttService, Names};
 use super::session::Session;
 use super::sessions::{self, Command, Leave, Outcome, Work};
+use super::shared_queue::check_interval_ms;
 use super::subscribe::Subscribing;
 use super::trace;
 use crate::base::closed::ClosedState;
@@ -34,6 +36,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Timer kinds, in addition to those of [`Client`].
+const TIMER_SHARED: u8 = 19;
 const TIMER_KEEP_ALIVE: u8 = 20;
 const TIMER_CONFIRMATIONS: u8 = 21;
 pub(super) const TIMER_RETAINED: u8 = 22;
@@ -42,6 +45,7 @@ const TIMER_TAKEOVER: u8 = 24;
 pub(super) const TIMER_HELD: u8 = 25;
 pub(super) const TIMER_PUBRELS: u8 = 26;
 pub(super) const TIMER_UNCLAIMED: u8 = 27;
+pub(super) const TIMER_IDS: u8 = 28;
 
 /// A connection whose session is taken over closes once it has been silent for this long.
 const TAKEOVER_SILENCE_MS: u64 = 5;
@@ -63,6 +67,8 @@ const IDENTIFIER_REJECTED: u8 = 2;
 pub enum Event {
     /// The result of the connection's command to the session engine.
     Outcome(Outcome),
+    /// A message of a shared subscription waits for room in the window.
+    SharedQueued,
     /// A PUBREL waits for the confirmation of an acknowledgement on this subject, if there is one.
     PubrelQueued(PacketId, Option<Box<[u8]>>),
     /// JetStream has confirmed an acknowledgement that a PUBREL waited for.
@@ -173,13 +179,14 @@ pub struct Connection {
     pub(super) holds_live: bool,
     /// A snapshot of retained messages is loaded, and its end is not reported yet.
     pub(super) has_snapshots: bool,
-    /// The stream sequence of the stored packet ids, or 0; `None` unless the connection has the
-    /// session.
-    pub(super) ids_sequence: Option<u64>,
+    /// Stores the held packet ids; `None` unless the connection has the session.
+    pub(super) id_writer: Option<IdWriter>,
     /// The request that JetStream must have confirmed at the next timer check; `None` if the timer
     /// is not armed.
     awaited: Option<u32>,
     draining: Option<Draining>,
+    /// The session had earlier connections, which may have left staged messages.
+    is_resumed: bool,
     /// The client has sent DISCONNECT.
     has_disconnected: bool,
     pub(super) trace: bool,
@@ -213,9 +220,10 @@ impl Connection {
             has_no_local: false,
             holds_live: false,
             has_snapshots: false,
-            ids_sequence: None,
+            id_writer: None,
             awaited: None,
             draining: None,
+            is_resumed: false,
             has_disconnected: false,
             trace: false,
         }
@@ -561,6 +569,7 @@ impl Connection {
         self.target.refresh_mappings(&self.client);
         match event {
             Event::Outcome(outcome) => self.outcome(io, outcome),
+            Event::SharedQueued => self.arm_shared_timer(io),
             Event::PubrelQueued(id, ack) => self.send_pubrels(context, io, ack.map(|it| (id, it))),
             Event::AckConfirmed => self.send_pubrels(context, io, None),
             Event::StoreIds => self.store_ids(context, io),
@@ -600,7 +609,7 @@ impl Connection {
                 self.fail(io, ClosedState::ProtocolViolation, reason, &text);
             }
             Outcome::Superseded => {
-                self.ids_sequence = None;
+                self.id_writer = None;
                 if let Some(peer) = &mut self.peer {
                     peer.will = None;
                 }
@@ -626,6 +635,7 @@ impl Connection {
         let queues = self.service.queues(self.client.account());
         self.session = Some(Session::new(shared, reactors, peer, limit, queues));
         self.stage = MqttPhase::Open;
+        self.is_resumed = present;
         if peer.keep_alive_ms > 0 {
             io.arm(TIMER_KEEP_ALIVE, peer.keep_alive_ms);
         }
@@ -706,6 +716,7 @@ impl Connection {
     /// Handles an expired timer.
     pub fn timer(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>, kind: u8) {
         match kind {
+            TIMER_SHARED => self.shared_timer(context, io),
             TIMER_KEEP_ALIVE => self.keep_alive_timer(io),
             TIMER_CONFIRMATIONS => self.confirmations_timer(io),
             TIMER_RETAINED => self.more_retained(io),
@@ -713,8 +724,30 @@ impl Connection {
             TIMER_HELD => self.retry_held(context, io),
             TIMER_PUBRELS => self.check_pubrels(context, io),
             TIMER_UNCLAIMED => self.check_unclaimed(),
+            TIMER_IDS => self.ids_timer(context, io),
             TIMER_TAKEOVER => self.takeover_timer(io),
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
+        }
+    }
+
+    fn arm_shared_timer(&self, io: &mut Io<'_>) {
+        io.arm(TIMER_SHARED, check_interval_ms(self.service.ack_wait_ms()));
+    }
+
+    /// Returns messages that have waited too long for the window to their groups.
+    fn shared_timer(&self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
+        let Some(session) = &self.session else { return };
+        let ack_wait_ms = self.service.ack_wait_ms();
+        let mut deliveries = session.deliveries();
+        let returned = deliveries.shared.check(ack_wait_ms);
+        let is_check_due = deliveries.shared.take_due_check();
+        drop(deliveries);
+
+        for ack in returned {
+            super::publish::send(context, io, self.client.account(), &ack, b"", b"", b"-NAK");
+        }
+        if is_check_due {
+            self.arm_shared_timer(io);
         }
     }
 
@@ -808,7 +841,7 @@ impl Connection {
             }
             leave.has_consumers = self.has_consumers;
             leave.has_disconnected = self.has_disconnected;
-            leave.has_staged = self.staged.is_used;
+            leave.has_staged = self.staged.is_used || self.is_resumed;
             if session.has_deliveries() && !leave.ends {
                 leave.retained = session.deliveries().retained.progress();
                 self.store_last_ids(context, io);

@@ -20,6 +20,7 @@ use super::owed_pubacks::OwedPubacks;
 use super::packet_ids::PacketIds;
 use super::pending_retained::{MessageId, Tracker};
 use super::pubrel_queue::PubrelQueue;
+use super::shared_queue::SharedQueue;
 use parser::mqtt::{PacketId, QoS};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -106,11 +107,13 @@ pub struct QueuedPublish {
     pub expiry_at: Option<usize>,
     /// For a retained message of a session that can be resumed: which one it is.
     pub retained: Option<MessageId>,
+    /// The subject that `allow_responses` lets the client publish to once the packet is sent.
+    pub grant: Option<Box<[u8]>>,
 }
 
 impl QueuedPublish {
     pub(super) fn bytes(&self) -> usize {
-        self.packet.len() + WAITING_OVERHEAD_BYTES
+        self.packet.len() + self.grant.as_ref().map_or(0, |it| it.len()) + WAITING_OVERHEAD_BYTES
     }
 
     /// The message in a packet from this source; `None` for a retained one without a snapshot.
@@ -118,8 +121,9 @@ impl QueuedPublish {
         source.or(self.retained.map(DeliveryId::of_retained))
     }
 
-    /// Appends the packet with its id, and with what is left of its expiry interval.
-    fn put(mut self, id: PacketId, now: u64, out: &mut Vec<u8>) {
+    /// Appends the packet with its id, and with what is left of its expiry interval. Returns its
+    /// grant.
+    fn put(mut self, id: PacketId, now: u64, out: &mut Vec<u8>) -> Option<Box<[u8]>> {
         let mut set = |at: usize, bytes: &[u8]| {
             if let Some(place) = self.packet.get_mut(at..at + bytes.len()) {
                 place.copy_from_slice(bytes);
@@ -130,6 +134,7 @@ impl QueuedPublish {
             set(at, &seconds_left(expires_at, now).to_be_bytes());
         }
         out.extend_from_slice(&self.packet);
+        self.grant
     }
 }
 
@@ -209,7 +214,10 @@ pub struct Deliveries {
     waiting_acks: BTreeMap<DeliveryId, Box<[u8]>>,
     /// The ack subjects of messages that expired while they waited.
     expired: Vec<Box<[u8]>>,
+    /// The grants of the packets that have just left the queues.
+    grants: Vec<Box<[u8]>>,
     waiting_bytes: QueuedBytes,
+    pub(super) shared: SharedQueue,
     /// The most unacknowledged packets that the client accepts.
     limit: usize,
     /// MQTT 5 rules: a packet counts until its final acknowledgement, and is sent only once per
@@ -233,7 +241,8 @@ impl Deliveries {
     #[must_use]
     pub fn within(self, account: AccountQueues) -> Deliveries {
         let deferred = Deferred::within(account.clone());
-        Deliveries { waiting_bytes: QueuedBytes::within(account), deferred, ..self }
+        let shared = SharedQueue::within(account.clone());
+        Deliveries { waiting_bytes: QueuedBytes::within(account), deferred, shared, ..self }
     }
 
     /// Sets whether the session outlasts the connection, so that ids with QoS 2 must be stored.
@@ -263,6 +272,11 @@ impl Deliveries {
         open >= self.limit
             || (self.is_resumable && self.releasing.len() >= MAX_RELEASING)
             || self.deferred.is_full()
+    }
+
+    /// Whether the window has room that no queued packet waits for.
+    pub(super) fn has_room(&self) -> bool {
+        !self.is_full() && self.waiting.is_empty() && self.shared.is_empty()
     }
 
     /// Whether consumers should keep their messages until the held ids are stored.
@@ -374,7 +388,7 @@ impl Deliveries {
             }
         }
 
-        if self.is_full() || !self.waiting.is_empty() || self.catching_up || self.must_defer(qos) {
+        if !self.has_room() || self.catching_up || self.must_defer(qos) {
             return Offer::Wait;
         }
         match self.id_for(Some(source)) {
@@ -420,6 +434,11 @@ impl Deliveries {
         self.check_invariants();
     }
 
+    /// The id for a message that has to wait only for the held ids to be stored.
+    fn id_to_defer(&self, source: DeliveryId, qos: QoS) -> Option<PacketId> {
+        if self.must_defer(qos) && self.has_room() { self.id_for(Some(source)) } else { None }
+    }
+
     /// Queues a packet after [`Offer::Wait`]. No acknowledgement may come between the two calls: it
     /// could be the last. Returns its id if it waits only for the held ids to be stored.
     pub fn wait(
@@ -428,17 +447,28 @@ impl Deliveries {
         ack: &[u8],
         waiting: QueuedPublish,
     ) -> Option<PacketId> {
-        if self.must_defer(waiting.qos)
-            && self.waiting.is_empty()
-            && !self.is_full()
-            && let Some(id) = self.id_for(Some(source))
-        {
+        if let Some(id) = self.id_to_defer(source, waiting.qos) {
             self.defer(id, Some(source), ack.into(), waiting);
             return Some(id);
         }
         if self.has_room_for(&waiting) && self.waiting_acks.insert(source, ack.into()).is_none() {
             self.push(Some(source), waiting);
         }
+        None
+    }
+
+    /// Like [`Deliveries::wait`], for a message of a shared subscription.
+    pub fn wait_shared(
+        &mut self,
+        source: DeliveryId,
+        ack: &[u8],
+        waiting: QueuedPublish,
+    ) -> Option<PacketId> {
+        if let Some(id) = self.id_to_defer(source, waiting.qos) {
+            self.defer(id, Some(source), ack.into(), waiting);
+            return Some(id);
+        }
+        self.shared.push(source, ack, waiting);
         None
     }
 
@@ -534,6 +564,11 @@ impl Deliveries {
         std::mem::take(&mut self.expired)
     }
 
+    /// Returns the [grants](QueuedPublish::grant) of what [`Deliveries::take_waiting`] has appended.
+    pub(super) fn take_grants(&mut self) -> Vec<Box<[u8]>> {
+        std::mem::take(&mut self.grants)
+    }
+
     /// Appends the queued packets that can now be sent. Hand them over and call again until it
     /// returns `false`; until then, new messages queue behind them. `now` is in milliseconds since
     /// the epoch.
@@ -543,12 +578,11 @@ impl Deliveries {
             if let Some(sent) = self.sent.get_mut(&id) {
                 sent.is_deferred = false;
             }
-            packet.put(id, now, out);
+            self.grants.extend(packet.put(id, now, out));
         }
 
         while !self.is_full()
-            && let Some((source, next)) = self.waiting.front()
-            && let Some(id) = self.id_for(next.message(*source))
+            && let Some(id) = self.prepare_next()
             && let Some((source, waiting)) = self.waiting.pop_front()
         {
             self.waiting_bytes.set(self.waiting_bytes.own - waiting.bytes());
@@ -571,7 +605,7 @@ impl Deliveries {
             if self.must_defer(waiting.qos) {
                 self.defer(id, source, ack.unwrap_or_default(), waiting);
             } else {
-                waiting.put(id, now, out);
+                self.grants.extend(waiting.put(id, now, out));
                 self.send(id, source, ack.unwrap_or_default());
             }
         }
@@ -581,6 +615,24 @@ impl Deliveries {
         }
         self.catching_up = out.len() > before;
         self.catching_up
+    }
+
+    /// Puts the packet to send next at the front of `waiting`, and returns the id for it. Both
+    /// queues are of one stream, and the older message goes first, so that neither starves.
+    fn prepare_next(&mut self) -> Option<PacketId> {
+        let own = self.waiting.front().map(|(source, _)| source.map_or(0, |it| it.sequence));
+        let shared = self.shared.oldest().filter(|it| own.is_none_or(|own| it.sequence < own));
+        let Some(source) = shared else {
+            let (source, next) = self.waiting.front()?;
+            return self.id_for(next.message(*source));
+        };
+
+        let id = self.id_for(Some(source))?;
+        let (ack, packet) = self.shared.remove(source)?;
+        self.waiting_acks.insert(source, ack);
+        self.waiting_bytes.set(self.waiting_bytes.own + packet.bytes());
+        self.waiting.push_front((Some(source), packet));
+        Some(id)
     }
 
     /// Removes a packet from `sent`. The caller must free its id, or begin to release it.
@@ -721,7 +773,7 @@ impl Deliveries {
     }
 
     /// Resets the state after a disconnect. Returns the ack subjects of everything to redeliver:
-    /// PUBREL packets first, then messages in stream order.
+    /// PUBREL packets first, then the messages of each consumer in stream order.
     pub fn give_back(&mut self) -> Vec<Box<[u8]>> {
         let sent = std::mem::take(&mut self.sent)
             .into_values()
@@ -735,7 +787,8 @@ impl Deliveries {
         let released =
             std::mem::take(&mut self.releasing).into_values().map(|releasing| releasing.ack);
         let released = released.filter(|ack| !ack.is_empty());
-        let all = released.chain(open.into_iter().map(|(_, ack)| ack)).collect();
+        let open = open.into_iter().map(|(_, ack)| ack);
+        let all = released.chain(open).chain(self.shared.give_back()).collect();
 
         let empty = Deliveries { limit: self.limit, strict: self.strict, ..Deliveries::default() };
         *self = empty.resumable(self.is_resumable).within(self.waiting_bytes.account.clone());
@@ -788,6 +841,7 @@ mod tests {
             expires_at: None,
             expiry_at: None,
             retained: None,
+            grant: None,
         }
     }
 

@@ -147,7 +147,15 @@ impl World {
         let Message { name, qos, .. } = self.messages[at];
         let retained = self.is_retained(at).then_some((name.consumer, name.sequence));
         let packet = vec![0, 0, at as u8];
-        QueuedPublish { packet, id_at: 0, qos, expires_at: None, expiry_at: None, retained }
+        QueuedPublish {
+            packet,
+            id_at: 0,
+            qos,
+            expires_at: None,
+            expiry_at: None,
+            retained,
+            grant: None,
+        }
     }
 
     fn deliver(&mut self, at: usize) {
@@ -376,7 +384,7 @@ impl World {
 /// gave a held id to whichever message came first, and the client discarded that.
 #[test]
 fn a_client_that_holds_ids_gets_each_message_exactly_once() {
-    for seed in 0..200 {
+    for seed in jetstream::util::seeds::chosen("MQTT_ID_SEEDS", 0..200) {
         let mut world = World::new(seed);
         world.connect();
         for _ in 0..1_000 {

@@ -3,6 +3,7 @@
 //! All of this runs on the thread that delivers, which writes the packet into the client's stage: a
 //! reactor for messages with QoS 0, JetStream's thread for the others and for acknowledgements.
 
+use super::api;
 use super::connection::Event;
 use super::deliveries::{DeliveryId, Offer, QueuedPublish};
 use super::message::{self, Published};
@@ -18,16 +19,18 @@ use crate::connections::worker;
 use crate::core::account::Account;
 use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
 use crate::core::peers::ClientShared;
-use crate::core::peers::mqtt::MqttReceiver;
+use crate::core::peers::mqtt::{IMPORTED, MqttReceiver};
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use bytes::Bytes;
 use eventloop::Stager;
+use jetstream::reserved::Sender;
 use parser::mqtt::encode::{self, PublishHead, put_properties};
-use parser::mqtt::topic::from_subject;
+use parser::mqtt::topic::{from_subject, to_subject};
 use parser::mqtt::{PacketId, Property, QoS, Version, packet_type};
 use smallvec::SmallVec;
 use std::any::Any;
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -47,19 +50,26 @@ pub(super) const STORED: u8 = b'a';
 pub(super) const STORED_TWICE: u8 = b'b';
 /// Request kind: a retained copy is stored.
 pub(super) const RETAINED: u8 = b't';
+/// Request kind: the removal marker of a QoS 1 message is stored.
+pub(super) const CLEARED: u8 = b'e';
 /// Request kind: a QoS 2 message is staged until its PUBREL.
 pub(super) const STAGED: u8 = b'r';
 /// Request kind: a staged message is loaded after its PUBREL.
 pub(super) const RELEASED: u8 = b'g';
 /// Request kind: a released message is stored for subscribers.
 pub(super) const RELEASED_STORED: u8 = b'c';
+/// Request kind: the retained copy of a released message is stored.
+pub(super) const RELEASED_RETAINED: u8 = b'u';
+/// Request kind: the removal marker of a released message is stored.
+pub(super) const RELEASED_CLEARED: u8 = b'f';
 /// Request kind: the staged copy of a released message is deleted.
 pub(super) const UNSTAGED: u8 = b'd';
 /// Request kind: a PUBREL for the client is stored until its PUBCOMP.
 pub(super) const RELEASING: u8 = b'l';
 /// Request kind: a QoS 2 message is acknowledged before its PUBREL is sent.
 pub(super) const ACKED: u8 = b'k';
-/// Request kind: the packet ids that the client may hold are stored.
+/// Request kind: the packet ids that the client may hold are stored or loaded. The number of the
+/// request stands in place of a packet id.
 pub(super) const IDS_STORED: u8 = b'i';
 
 /// Bits of [`Filter::options`].
@@ -212,7 +222,15 @@ impl Outgoing<'_> {
             packet.get(id_at + 2..).filter(|it| self.expiry.is_some() && !it.is_empty());
         let expiry_at = properties.map(|properties| id_at + 2 + length_bytes(properties) + 1);
         packet.extend_from_slice(payload);
-        Some(QueuedPublish { packet, id_at, qos: self.qos, expires_at, expiry_at, retained: None })
+        Some(QueuedPublish {
+            packet,
+            id_at,
+            qos: self.qos,
+            expires_at,
+            expiry_at,
+            retained: None,
+            grant: None,
+        })
     }
 
     fn put_properties(&self, out: &mut Vec<u8>) {
@@ -221,7 +239,7 @@ impl Outgoing<'_> {
             own.push(Property::SubscriptionIdentifier(self.identifier));
         }
         let reply = std::str::from_utf8(self.reply).ok().filter(|reply| !reply.is_empty());
-        let topic = reply.map(from_subject).or_else(|| message::response_topic(self.header));
+        let topic = reply.map(from_subject).or_else(|| checked_response_topic(self.header));
         own.extend(topic.as_deref().map(Property::ResponseTopic));
         if message::is_plain(self.header) {
             return put_properties(out, &own);
@@ -241,6 +259,25 @@ impl Outgoing<'_> {
         encode::put_variable(out, all.len());
         out.append(&mut all);
     }
+}
+
+/// The Response Topic in a header, unless it is reserved. Any publisher can write the header, past
+/// the check of its reply subject.
+fn checked_response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
+    message::response_topic(header).filter(|topic| {
+        to_subject(topic).is_ok_and(|it| Sender::Client.may_use_reply(it.as_bytes()))
+    })
+}
+
+/// The subject that `allow_responses` lets the receiver of a stored message publish to. The
+/// importer of a service must not choose one in the exporter's account.
+fn stored_grant(session: &Session, header: &[u8]) -> Option<Box<[u8]>> {
+    if !session.tracks_replies() || parser::headers::get(header, IMPORTED).is_some() {
+        return None;
+    }
+    let topic = checked_response_topic(header)?;
+    let subject = to_subject(&topic).ok()?;
+    Some(subject.as_bytes().into())
 }
 
 /// Returns the size of the variable-length integer at the start of `bytes`.
@@ -271,6 +308,10 @@ impl MqttReceiver for Receiver {
 
     fn is_live(&self) -> bool {
         matches!(self, Receiver::Live(..))
+    }
+
+    fn is_full(&self) -> bool {
+        matches!(self, Receiver::Consumer(session, ..) if session.is_full())
     }
 
     fn is_backed_up(&self) -> bool {
@@ -319,7 +360,7 @@ impl MqttReceiver for Receiver {
                 true
             }
             Receiver::Answers(replies, retained_writes) => {
-                respond(replies, retained_writes, stager, message);
+                respond(replies, retained_writes, fanout, stager, account, message);
                 true
             }
         }
@@ -431,6 +472,9 @@ fn live(
         expiry: message::expires_at(header, 0).map(|at| message::seconds_left(at, 0)),
     };
 
+    if !message.reply.is_empty() && session.tracks_replies() {
+        client.delivered_response_topic(message.reply);
+    }
     if filter.is_new.load(Ordering::Acquire)
         && session.held(retained.then_some(message.shown_as()), |out| {
             if packet.put(session, out, payload.len()).is_some() {
@@ -626,6 +670,7 @@ impl Consumed<'_> {
             expiry,
         };
 
+        let grant = stored_grant(session, header);
         let mut deliveries = session.deliveries();
         packet.qos = deliveries.qos_for(source, qos);
         match deliveries.offer(source, packet.qos, info.deliveries, message.reply) {
@@ -637,12 +682,20 @@ impl Consumed<'_> {
                     acknowledge(fanout, stager, account, message.reply);
                     return true;
                 };
-                packet.id = deliveries.wait(source, message.reply, waiting);
+                let waiting = QueuedPublish { grant, ..waiting };
+                packet.id = match group {
+                    Some(_) => deliveries.wait_shared(source, message.reply, waiting),
+                    None => deliveries.wait(source, message.reply, waiting),
+                };
+                let is_check_due = deliveries.shared.take_due_check();
                 let is_write_due = deliveries.take_due_write();
                 drop(deliveries);
                 if packet.id.is_some() {
                     client.egress.count_delivered(1, payload.len() as i64, stager.wall_nanos);
                     count_delivered(client, fanout, &packet, payload);
+                }
+                if is_check_due {
+                    notify(session, Event::SharedQueued);
                 }
                 if is_write_due {
                     notify(session, Event::StoreIds);
@@ -651,6 +704,9 @@ impl Consumed<'_> {
             }
             Offer::Send(id) => {
                 drop(deliveries);
+                if let Some(reply) = grant {
+                    client.delivered_response_topic(&reply);
+                }
                 packet.id = Some(id);
                 let mut share = || share().slice(message.header_len..message.len());
                 if !write(session, fanout, stager, &packet, payload, &mut share) {
@@ -671,10 +727,19 @@ fn acknowledge(fanout: &mut Fanout, stager: &mut Stager, account: &Account, repl
     fanout.deliver(stager, account, &origin, &message, &mut || Bytes::from_static(b"\r\n"));
 }
 
-/// Whether JetStream has refused a message only because too many wait, so that the client should
-/// send it again.
-pub(super) fn is_overloaded(response: &[u8]) -> bool {
-    memchr::memmem::find(response, br#""err_code":10167"#).is_some()
+/// Passes the response to a removal marker on to the session engine, which deletes the marker.
+fn report_marker(
+    replies: &Replies,
+    fanout: &mut Fanout,
+    stager: &mut Stager,
+    account: &Account,
+    response: &[u8],
+) {
+    let subject = replies.removal();
+    let payload_crlf = Bytes::from([response, b"\r\n"].concat());
+    let message = Message::plain(&subject, &payload_crlf);
+    let origin = Origin::client(0, true);
+    fanout.deliver(stager, account, &origin, &message, &mut || payload_crlf.clone());
 }
 
 /// Handles JetStream's response to a client's request. The subject's last token holds the request
@@ -683,16 +748,23 @@ pub(super) fn is_overloaded(response: &[u8]) -> bool {
 fn respond(
     replies: &Replies,
     retained_writes: &RetainedWrites,
+    fanout: &mut Fanout,
     stager: &mut Stager,
+    account: &Account,
     message: &Message<'_>,
 ) {
     let Some(signed) = replies.verify(message.routed_by()) else { return };
     let mut tokens = signed.rsplit(|byte| *byte == b'.');
     let (Some(last), Some(connection)) = (tokens.next(), tokens.next()) else { return };
     let Some((what, digits)) = last.split_first() else { return };
-    if *what == RETAINED {
-        // Also if the publisher has disconnected.
+    let (_, payload) = parts(message);
+
+    // These two steps are also due if the publisher has disconnected.
+    if matches!(*what, RETAINED | CLEARED | RELEASED_RETAINED | RELEASED_CLEARED) {
         retained_writes.confirm(message.routed_by());
+    }
+    if matches!(*what, CLEARED | RELEASED_CLEARED) {
+        report_marker(replies, fanout, stager, account, payload);
     }
 
     let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u64>().ok();
@@ -705,20 +777,22 @@ fn respond(
         }
         return;
     }
-    if !u32::try_from(both >> 16).is_ok_and(|request| session.confirm(request)) {
+    // The writer of packet ids repeats its requests, and keeps track of them itself.
+    if *what != IDS_STORED
+        && !u32::try_from(both >> 16).is_ok_and(|request| session.confirm(request))
+    {
         return;
     }
 
-    let (_, payload) = parts(message);
-    let failed = memchr::memmem::find(payload, b"\"error\"").is_some();
-    let reply = match (*what, failed) {
-        (STORED, false) => Some(packet_type::PUBACK),
-        (RETAINED, true) if is_overloaded(payload) => None,
-        (STORED_TWICE, false) | (RETAINED, _) if id > 0 => {
-            session.confirm_one_of_two(id).then_some(packet_type::PUBACK)
-        }
-        (STAGED, false) => Some(packet_type::PUBREC),
-        _ => None,
+    let needs_only_ack = matches!(*what, STORED | STORED_TWICE | RETAINED | CLEARED | STAGED);
+    if !needs_only_ack || !api::is_stored(payload) {
+        return notify(&session, Event::Answer { what: *what, id, response: payload.into() });
+    }
+
+    let reply = match *what {
+        STORED => Some(packet_type::PUBACK),
+        STAGED => Some(packet_type::PUBREC),
+        _ => (id > 0 && session.confirm_one_of_two(id)).then_some(packet_type::PUBACK),
     };
     if let (Some(packet), Some(id)) = (reply, PacketId::new(id)) {
         let out = stager.stage(&session.client.egress).0.buffer();
@@ -728,10 +802,4 @@ fn respond(
             super::trace::sent(&session.client, super::publish::ack_name(packet), id.get());
         }
     }
-
-    let is_done = matches!(*what, STORED | STORED_TWICE | RETAINED | STAGED);
-    if is_done && !failed {
-        return;
-    }
-    notify(&session, Event::Answer { what: *what, id, response: payload.into() });
 }

@@ -55,7 +55,7 @@ pub(crate) struct Session {
     /// Packets for new subscriptions whose retained messages are not sent yet.
     held: Mutex<Option<Box<Held>>>,
     requests: Mutex<Requests>,
-    /// The packet ids of retained QoS 1 messages, each of which needs two confirmations.
+    /// The packet ids of retained messages, each of which needs two confirmations.
     doubly: Mutex<Vec<u16>>,
 }
 
@@ -96,6 +96,12 @@ impl Session {
         })
     }
 
+    /// Whether the client sees Response Topics, and its user has `allow_responses`.
+    #[inline]
+    pub(super) fn tracks_replies(&self) -> bool {
+        self.version == Version::V5 && self.client.traits().tracks_replies()
+    }
+
     /// Whether a packet that needs an acknowledgement was ever sent.
     pub(crate) fn has_deliveries(&self) -> bool {
         self.deliveries.lock().is_some()
@@ -104,6 +110,11 @@ impl Session {
     /// Whether so much waits for its packet ids to be stored that consumers should pause.
     pub(crate) fn is_backed_up(&self) -> bool {
         self.is_resumable && self.deliveries.lock().as_ref().is_some_and(|it| it.is_backed_up())
+    }
+
+    /// Whether a message would have to wait for room in the window.
+    pub(crate) fn is_full(&self) -> bool {
+        self.deliveries.lock().as_ref().is_some_and(|it| !it.has_room())
     }
 
     /// Whether a retained message is queued.
@@ -187,7 +198,8 @@ impl Session {
         self.doubly.lock().push(id);
     }
 
-    /// Counts one of the two confirmations of a packet. Returns `true` for the second.
+    /// Counts one of the two confirmations of a packet. Returns `true` for the second, and for a
+    /// packet that needs only one.
     pub(crate) fn confirm_one_of_two(&self, id: u16) -> bool {
         let mut doubly = self.doubly.lock();
         match doubly.iter().position(|other| *other == id) {

@@ -19,14 +19,16 @@ use crate::base::config::options::auth::{
 use crate::base::config::text::quote;
 use ::sublist::permission_list::{Entry, List, MAX_STEPS, check_entries};
 use ::sublist::subject::{
-    is_subset_match, is_valid_subject, subject_has_wildcard, subjects_overlap,
+    Tokenized, is_subset_match, is_valid_subject, subject_has_wildcard, subjects_overlap,
 };
-use ::sublist::{Matches, Sublist};
+use ::sublist::{Matches, Sublist, steps};
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// The [steps](::sublist::steps) after which a filter, or a request with many, counts as denied. Each
+/// Comparing a subject with so many bytes of an entry counts as one of the [`steps`].
+const BYTES_PER_STEP: usize = 8;
+/// The [`steps`] after which a filter, or a request with many, counts as denied. Each
 /// wildcard can search a whole deny list.
 pub(super) const MAX_READ_STEPS: usize = 1_000_000;
 
@@ -47,11 +49,12 @@ impl ::sublist::Subscription for PermissionEntry {
 }
 
 /// A list of entries, indexed for matching.
-struct Entries(Sublist<Arc<PermissionEntry>>);
+#[derive(Clone)]
+struct Entries(Arc<Sublist<Arc<PermissionEntry>>>);
 
 impl Entries {
     fn new() -> Entries {
-        Entries(Sublist::without_cache())
+        Entries(Arc::new(Sublist::without_cache()))
     }
 
     fn has_plain(&self, subject: &[u8]) -> bool {
@@ -64,7 +67,14 @@ impl Entries {
     fn allow(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut matches = Matches::new();
         self.0.match_into(subject, &mut matches);
-        let covers = |entry: &Arc<PermissionEntry>| is_subset_match(subject, &entry.subject);
+        // An entry that matches a literal subject covers it.
+        let filter = subject_has_wildcard(subject).then(|| Tokenized::new(subject));
+        let covers = |entry: &Arc<PermissionEntry>| {
+            filter.as_ref().is_none_or(|filter| {
+                steps::add(1 + entry.subject.len() / BYTES_PER_STEP);
+                filter.is_subset_of(&entry.subject)
+            })
+        };
         let plain = matches.plain().iter().any(covers);
         if queue.is_empty() || matches.queues().is_empty() {
             return plain;
@@ -91,9 +101,12 @@ fn queue_matches(queue: &[u8], entry: &[u8]) -> bool {
 }
 
 /// Compiled permissions of a user.
+#[derive(Clone)]
 pub struct Permissions {
     publish_allow: Option<Entries>,
     publish_deny: Option<Entries>,
+    /// Literal subjects that the server denies besides `publish_deny`.
+    added_denials: Vec<&'static str>,
     subscribe_allow: Option<Entries>,
     subscribe_deny: Option<Entries>,
     /// The subjects of `subscribe_deny`, for finding subscriptions that overlap them.
@@ -137,6 +150,7 @@ impl Permissions {
         let mut permissions = Permissions {
             publish_allow: None,
             publish_deny: None,
+            added_denials: Vec::new(),
             subscribe_allow: None,
             subscribe_deny: None,
             denied_subjects: List::default(),
@@ -151,6 +165,12 @@ impl Permissions {
             permissions.compile_subscribe(subscribe, &mut errors);
         }
         (permissions, errors)
+    }
+
+    /// Also denies publishing to a literal subject. Compiling the lists again could take long.
+    pub(crate) fn deny_publish(&mut self, subject: &'static str) {
+        self.added_denials.push(subject);
+        self.configured.publish.get_or_insert_default().deny.push(subject.to_owned());
     }
 
     /// Compiles the permissions of a JWT, which a tenant writes. If a list exceeds a limit, they
@@ -238,13 +258,16 @@ impl Permissions {
 
     /// Whether publishing is restricted at all.
     pub fn restrict_publish(&self) -> bool {
-        self.publish_allow.is_some() || self.publish_deny.is_some()
+        self.publish_allow.is_some()
+            || self.publish_deny.is_some()
+            || !self.added_denials.is_empty()
     }
 
     /// Whether a subject may be published to, as far as the lists say.
     pub fn may_publish(&self, subject: &[u8]) -> bool {
         self.publish_allow.as_ref().is_none_or(|allow| allow.has_plain(subject))
             && self.publish_deny.as_ref().is_none_or(|deny| !deny.has_plain(subject))
+            && self.added_denials.iter().all(|denied| denied.as_bytes() != subject)
     }
 
     /// Whether a client may subscribe to a subject, as a member of `queue` unless that is empty.

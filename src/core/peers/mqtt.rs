@@ -22,6 +22,9 @@ pub trait MqttReceiver: Any + Send + Sync {
     /// Whether the subscription's consumer must wait for the device to read.
     fn is_backed_up(&self) -> bool;
 
+    /// Whether a message would have to wait until the device acknowledges another.
+    fn is_full(&self) -> bool;
+
     /// Delivers a message. Returns whether it was taken.
     #[expect(clippy::too_many_arguments)] // Those of all destinations.
     fn serve(
@@ -54,6 +57,10 @@ pub(crate) const RELEASE_PREFIX: &str = "$MQTT.out.pubrel.";
 /// The header of a staged message or a stored PUBREL that names the JetStream domain of its
 /// session, if that has one.
 pub(crate) const DOMAIN: &[u8] = b"Nmqtt-Domain";
+
+/// The header of a stored request that has come through a service import. Its Response Topic is
+/// that of another account.
+pub(crate) const IMPORTED: &[u8] = b"Nmqtt-Imported";
 
 /// How a client has published a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -132,6 +132,41 @@ fn messages_with_qos_2_keep_their_packet_ids_over_a_reconnect_and_a_kill() {
 }
 
 #[test]
+fn a_subscriber_with_qos_2_outlasts_a_purge_of_its_packet_ids() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.subscribe(&[("t", 2)]);
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    let mut nats = server.client("\"headers\":true");
+    nats.reply_to_pings();
+    nats.send("SUB purged 1\r\n");
+    for payload in ["first", "second", "third"] {
+        publisher.publish("t", 2, false, payload);
+        assert_eq!(device.receive().brief(), ("t", payload, 2));
+        nats.send("PUB $JS.API.STREAM.PURGE.$MQTT_sess purged 0\r\n\r\n");
+        let (_, response) = nats.message();
+        assert!(String::from_utf8_lossy(&response).contains("\"success\":true"));
+    }
+}
+
+/// The next session's message with that packet id passed for a repetition, and was dropped.
+#[test]
+fn a_session_ends_with_what_its_earlier_connections_have_staged() {
+    let server = start("", "");
+    let mut reader = Device::connect(&server, &Hello::clean("reader"));
+    reader.subscribe(&[("t", 0)]);
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.send(device.publish_packet("t", 4, 1, &[], b"old"));
+    device.expect(0x50);
+    device.leave();
+    // Without an expiry interval, the session ends with this connection.
+    Device::connect(&server, &Hello::v5("device", &[])).leave();
+
+    Device::connect(&server, &Hello::new("device")).publish("t", 2, false, "new");
+    assert_eq!(reader.message().payload, "new");
+}
+
+#[test]
 fn the_held_packet_id_of_an_ended_subscription_is_released() {
     let server = start("ack_wait: 1h", "");
     let mut device = Device::connect(&server, &Hello::new("device"));

@@ -3,6 +3,9 @@
 use super::start;
 use support::mqtt_wire::{Device, Hello, packet, text};
 
+/// A Receive Maximum of 1.
+const RECEIVE_ONE: [u8; 3] = [0x21, 0, 1];
+
 /// Session expiry interval.
 fn expiry(seconds: u32) -> Vec<u8> {
     [&[0x11][..], &seconds.to_be_bytes()].concat()
@@ -161,6 +164,51 @@ fn a_group_gets_qos_1_at_most_and_a_refused_message_goes_to_nobody_else() {
     assert_eq!(other.subscribe(&[("$share/workers/jobs", 1)]), [1]);
     assert_eq!(other.receive().payload, "unanswered");
     other.expect_nothing();
+}
+
+/// A member with a full window kept its share of the messages until `ack_wait`, and with them the
+/// group's whole `max_ack_pending`.
+#[test]
+fn a_busy_member_leaves_the_messages_to_the_others() {
+    let server = start("ack_wait: \"1h\"\nmax_ack_pending: 4", "");
+    let mut busy = Device::connect(&server, &Hello::v5("busy", &RECEIVE_ONE));
+    busy.subscribe(&[("$share/workers/jobs", 1)]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    (0..30).for_each(|n| publisher.publish("jobs", 1, false, &n.to_string()));
+    let first = busy.message();
+
+    let mut free = Device::connect(&server, &Hello::v5("free", &[]));
+    free.subscribe(&[("$share/workers/jobs", 1)]);
+    let mut got: Vec<u32> = (1..30).map(|_| free.receive().payload.parse().unwrap()).collect();
+    got.sort_unstable();
+    assert_eq!(got, (1..30).collect::<Vec<u32>>());
+    busy.acknowledge(&first);
+    busy.expect_nothing();
+}
+
+/// The PUBACK behind an UNSUBSCRIBE was ignored, and what was queued waited for `ack_wait`.
+#[test]
+fn a_member_that_unsubscribes_finishes_its_message_and_returns_the_rest() {
+    let server = start("ack_wait: \"1h\"\nmax_ack_pending: 2", "");
+    let mut leaving = Device::connect(&server, &Hello::v5("leaving", &RECEIVE_ONE));
+    leaving.subscribe(&[("$share/workers/jobs", 1)]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    (0..3).for_each(|n| publisher.publish("jobs", 1, false, &n.to_string()));
+    let first = leaving.message();
+    let mut staying = Device::connect(&server, &Hello::v5("staying", &[]));
+    staying.subscribe(&[("$share/workers/jobs", 1)]);
+    // It has joined the group by the time that this PINGREQ is answered.
+    let mut got = staying.drain();
+
+    leaving.unsubscribe(&["$share/workers/jobs"]);
+    leaving.acknowledge(&first);
+    while got.len() < 2 {
+        got.push(staying.packet().unwrap());
+    }
+    let mut payloads: Vec<u8> = got.iter().map(|(_, body)| *body.last().unwrap()).collect();
+    payloads.sort_unstable();
+    assert_eq!(payloads, b"12");
+    leaving.expect_nothing();
 }
 
 #[test]
@@ -391,4 +439,58 @@ fn a_message_expires_while_it_waits_for_the_window_but_not_once_it_is_sent_with_
     publisher.publish("b", 1, false, "lasts");
     other.acknowledge(&open);
     assert_eq!(other.message().payload, "lasts");
+}
+
+/// Sends a request on `svc` whose Response Topic is `back`.
+fn request(device: &mut Device, qos: u8) {
+    let properties = [vec![0x08], text("back")].concat();
+    device.send(device.publish_packet("svc", qos << 1, 999, &properties, b"request"));
+    match qos {
+        0 => device.expect_nothing(),
+        1 => _ = device.expect(0x40),
+        _ => {
+            device.expect(0x50);
+            device.send(packet(0x62, &999_u16.to_be_bytes()));
+            device.expect(0x70);
+        }
+    }
+}
+
+#[test]
+fn allow_responses_permits_one_response_to_each_request_with_any_qos() {
+    let accounts = "accounts {
+        A { jetstream: enabled, exports: [{ service: svc }], users: [{ user: all, password: p },
+            { user: svc, password: p, permissions: { allow_responses: true } }] }
+        B { jetstream: enabled, imports: [{ service: { account: A, subject: svc } }],
+            users: [{ user: other, password: p }] } }";
+    let server = start("", accounts);
+    let connect = |id, user| Device::connect(&server, &Hello::v5(id, &RECEIVE_ONE).user(user, "p"));
+    let expect_refusal = |responder: &mut Device| {
+        responder.send(responder.publish_packet("back", 2, 1, &[], b"unasked"));
+        assert_eq!(responder.expect(0x40)[2], 0x87);
+    };
+    let mut requester = connect("requester", "all");
+    requester.subscribe(&[("back", 0)]);
+    let mut importer = connect("importer", "other");
+    let mut responder = connect("responder", "svc");
+
+    for filter in ["svc", "$share/workers/svc"] {
+        assert_eq!(responder.subscribe(&[(filter, 1)]), [1]);
+        for request_qos in 0..=2 {
+            // In the group, all but the first wait for the window.
+            (0..3).for_each(|_| request(&mut requester, request_qos));
+            (0..3).for_each(|_| drop(responder.receive()));
+            for qos in 0..=2 {
+                responder.publish("back", qos, false, "response");
+                assert_eq!(requester.receive().payload, "response");
+            }
+            expect_refusal(&mut responder);
+        }
+
+        // Another account cannot open a subject of this one.
+        request(&mut importer, 2);
+        responder.receive();
+        expect_refusal(&mut responder);
+        responder.unsubscribe(&[filter]);
+    }
 }

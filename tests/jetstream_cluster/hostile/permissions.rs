@@ -27,12 +27,13 @@ const DELETE: &str = "$JS.hub.API.STREAM.DELETE.S";
 enum May {
     All,
     Nobody,
-    /// The permissions of a leafnode name the subject before the account's mappings.
+    /// The permissions of a leafnode name the subject before the account's mappings, and its
+    /// JetStream has reply subjects that no client has.
     Leafnodes,
     LeafnodesWithoutReadPermissions,
 }
 
-/// The user, the subject, and whose message arrives.
+/// The user, the subject with its reply subject if it has one, and whose message arrives.
 const PUBLISHES: &[(&str, &str, May)] = &[
     ("narrow", "ok.x", May::All),
     ("narrow", "secret.x", May::Nobody),
@@ -42,6 +43,15 @@ const PUBLISHES: &[(&str, &str, May)] = &[
     ("narrow", "_GR_.aaaaaa.bbbbbb._R_.a.b", May::Nobody),
     ("narrow", "$LDS.x", May::Nobody),
     ("narrow", "$MQTT.msgs.secret.x", May::Nobody),
+    ("narrow", "ok.x $JSC.R.x", May::All),
+    ("narrow", "ok.x $JS.FC.S.c.x", May::Leafnodes),
+    ("narrow", "ok.x $JS.SNAPSHOT.ACK.S.x.1", May::Leafnodes),
+    ("narrow", "ok.x $JS.API.STREAM.DELETE.S", May::Nobody),
+    ("narrow", "ok.x $JS.hub.API.STREAM.DELETE.S", May::Nobody),
+    ("narrow", "ok.x _GR_.aaaaaa.bbbbbb.$JS.API.STREAM.DELETE.S", May::Nobody),
+    ("narrow", "ok.x $GR.aaaa.$JS.API.STREAM.DELETE.S", May::Nobody),
+    ("narrow", "ok.x $SYS.REQ.USER.AUTH", May::Nobody),
+    ("owner", "ok.x $JS.API.STREAM.DELETE.S", May::Nobody),
     ("replies", ACK, May::All),
     ("replies", "$JS.ACK.T.c.1.1.1.1.0", May::Nobody),
     ("replies", "_R_.a.b", May::All),
@@ -194,6 +204,42 @@ fn a_restricted_leafnode_does_not_keep_its_rules_from_before_read_permissions() 
     while restricted.try_line().is_some() {}
     unrestricted.sync();
     assert!(!publishes(&server, Role::Spoke, "wholes", "old.x"));
+}
+
+#[test]
+fn the_texts_of_a_leafnode_take_the_log_budget_of_its_account() {
+    let store = tempfile::tempdir().expect("a directory");
+    let server = Server::start(&config(&store, false));
+    let connect = json!({ "user": "narrow", "pass": "p", "domain": "x".repeat(9_000) });
+    let is_spent = (0..1_000).any(|_| {
+        leafnode(&server, &connect).sync();
+        server.log_lines().iter().any(|line| line.ends_with("account \"A\": too many"))
+    });
+    assert!(is_spent);
+}
+
+/// The list was searched for each subject of a request, which held a reactor for seconds.
+#[test]
+fn the_deny_list_of_a_user_does_not_hold_a_reactor() {
+    let store = tempfile::tempdir().expect("a directory");
+    let long = "x".repeat(100);
+    let deny: Vec<String> = (0..4_000).map(|n| format!("a.{n}.{long}")).collect();
+    let user = json!({ "user": "costly", "password": "p", "permissions": { "subscribe": { "deny": deny } } });
+    let users = format!("users: [\n{user}");
+    let server = Server::start(&config(&store, true).replacen("users: [", &users, 1));
+    let mut owner = login(&server, Role::Client, "owner");
+    execute(&mut owner, "SUB $JS.API.DIRECT.GET.S 1\r\n");
+
+    for (role, verb) in [(Role::Client, "PUB"), (Role::Spoke, "LMSG")] {
+        let mut wire = login(&server, role, "costly");
+        for (subject, arrives) in [("a.b.c", true), ("a.*.c", false)] {
+            let subjects = vec![subject; 10_000];
+            let body = json!({ "multi_last": subjects }).to_string();
+            let size = body.len();
+            execute(&mut wire, &format!("{verb} $JS.API.DIRECT.GET.S r {size}\r\n{body}\r\n"));
+            assert_eq!(owner.sync().contains(&body), arrives, "{role:?} {subject}");
+        }
+    }
 }
 
 /// The list was searched for each queue group, so that each of these messages held a reactor for

@@ -146,6 +146,25 @@ fn a_step_down_to_an_observer_costs_no_election_timeout() {
 }
 
 #[test]
+fn an_unfit_successor_leads_only_if_no_other_member_will() {
+    for (count, is_needed) in [(2, false), (3, false), (2, true)] {
+        let mut group = Group::new(count);
+        group.run(SECOND);
+        let leader = group.leader().unwrap();
+        let unfit = group.followers()[0];
+        (0..count).for_each(|at| group.with(at, |raft, _, _| raft.set_extensions(true)));
+        group.with(unfit, |raft, _, _| raft.set_unfit(true));
+        group.with(leader, |raft, now, _| raft.set_observer(is_needed, now));
+
+        let successor = Some(id(unfit));
+        group.with(leader, |raft, now, effects| raft.step_down(successor, now, effects)).unwrap();
+        let began = group.now;
+        assert_eq!(group.wait_for_leader() == unfit, is_needed);
+        assert!(group.now - began < 4 * SECOND, "sooner than by the election timeout");
+    }
+}
+
+#[test]
 fn everybody_votes_for_the_successor() {
     let mut group = Group::new(9);
     let leader = group.leader().unwrap();
@@ -791,6 +810,122 @@ fn a_member_whose_addition_is_not_committed_is_evicted_too() {
     assert_eq!(evicted, Ok(vec![id(1)]));
     group.wait_for_leader();
     assert_eq!(group.applied(0), "a");
+}
+
+/// The eviction took from two of three members the election that they would have won without it.
+#[test]
+fn a_majority_that_evicts_waits_for_no_assigned_peer_that_is_down() {
+    let mut group = Group::new(3);
+    let leader = group.leader().unwrap();
+    let rest = group.followers();
+    group.propose(leader, "a");
+    group.run(SECOND);
+    group.stop(leader);
+    group.cut.extend(rest.iter().copied());
+    group.run(30 * SECOND);
+    for at in &rest {
+        group.with(*at, |raft, now, effects| {
+            raft.assign(vec![id(rest[0]), id(rest[1]), id(3)], now, effects);
+            assert_eq!(raft.evict(&[id(leader)], now, effects), Ok(vec![id(leader)]));
+        });
+    }
+    group.cut.clear();
+    let next = group.wait_for_leader();
+    assert_eq!(group.applied(next), "a");
+}
+
+#[test]
+fn an_eviction_that_lowers_the_quorum_keeps_an_entry_that_one_remaining_member_has() {
+    let mut group = Group::new(5);
+    let leader = group.leader().unwrap();
+    let [removed, ahead, first, second] = group.followers()[..] else { panic!("four followers") };
+    group.cut.extend([first, second]);
+    group.propose(leader, "a");
+    group.run(SECOND);
+    assert_eq!(group.applied(leader), "a");
+
+    group.stop(leader);
+    group.stop(removed);
+    group.cut.extend([ahead]);
+    group.run(30 * SECOND);
+    for at in [ahead, first, second] {
+        group.with(at, |raft, now, effects| {
+            raft.assign(vec![id(ahead), id(first), id(second)], now, effects);
+            raft.evict(&[id(leader), id(removed)], now, effects).unwrap();
+        });
+    }
+
+    group.cut.clear();
+    group.cut.extend([ahead]);
+    group.run(30 * SECOND);
+    assert_eq!(group.leader(), None);
+
+    group.cut.clear();
+    assert_eq!(group.wait_for_leader(), ahead);
+    group.run(5 * SECOND);
+    assert_eq!(group.applied(first), "a");
+}
+
+/// The first server leads alone, and is removed when it has reached only some of its new peers.
+#[test]
+fn new_peers_that_lose_their_leader_elect_the_best_log_when_all_have_voted() {
+    for (reached, added) in [(0, None), (1, None), (3, None), (3, Some(1)), (3, Some(3))] {
+        let case = format!("{reached} reached, {added:?} added");
+        let mut group = Group::new(1);
+        for others in [[0, 2, 3], [0, 1, 3], [0, 1, 2]] {
+            join(&mut group, &others);
+        }
+        group.cut.extend((1..=3).skip(reached));
+        group.propose(0, "a");
+        group.run(3 * SECOND);
+        if let Some(added) = added {
+            group.with(0, |raft, now, effects| raft.add_peer(id(added), now, effects)).unwrap();
+            group.run(SECOND);
+        }
+        group.cut.extend([2, 3]);
+        group.propose(0, "b");
+        group.run(SECOND);
+        group.stop(0);
+        group.run(10 * SECOND);
+
+        group.cut = [1].into();
+        for at in 1..=3 {
+            group.with(at, |raft, now, effects| {
+                raft.assign((1..=3).map(id).collect(), now, effects);
+                raft.stop_joining(now);
+                assert_eq!(raft.evict(&[id(0)], now, effects), Ok(vec![id(0)]), "{case}");
+            });
+        }
+        group.run(30 * SECOND);
+        assert!(!group.states().contains(&State::Leader), "{case}");
+
+        group.cut.clear();
+        group.run(60 * SECOND);
+        let leader = group.wait_for_leader();
+        group.propose(leader, "c");
+        group.run(3 * SECOND);
+        for at in 1..=3 {
+            assert_eq!(group.applied(at), if reached == 0 { "c" } else { "a,b,c" }, "{case}");
+        }
+    }
+}
+
+/// It named the dead server as its leader for good, and so refused to evict it.
+#[test]
+fn a_follower_that_may_not_campaign_forgets_a_silent_leader() {
+    for is_observer in [false, true] {
+        let mut group = Group::new(2);
+        let (leader, follower) = (group.leader().unwrap(), group.followers()[0]);
+        group.with(follower, |raft, now, _| raft.set_observer(is_observer, now));
+        group.members[follower].applies = is_observer;
+        group.propose(leader, "a");
+        group.run(20 * SECOND);
+        assert_eq!(group.raft(follower).leader(), Some(id(leader)));
+
+        group.stop(leader);
+        group.run(10 * SECOND);
+        assert_eq!(group.raft(follower).leader(), None);
+    }
 }
 
 #[test]

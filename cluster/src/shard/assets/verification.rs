@@ -1,4 +1,5 @@
-//! Reads a replica from its disk before it becomes the only copy of its stream.
+//! Reads a replica from its disk before it becomes the only copy of its stream, and before the
+//! only copy gets a peer that is a Go server or version 0.1.
 //!
 //! The store keeps what the reads find. So the replica repairs damage, or hands over for a block
 //! that it cannot read, as it would for any reader, while its peers still have their copies.
@@ -43,8 +44,9 @@ impl Verification {
         self.last.get_or_insert(stream.last_sequence());
 
         let from = self.next;
-        let read =
-            move |store: &mut dyn Store| Some(ShardEvent::Verified(group, store.scrub(from)));
+        let read = move |store: &mut dyn Store| {
+            Some(ShardEvent::Verified(group, store.scrub_uncached(from)))
+        };
         if cx.with_stream(id, |it, cx| it.spawn_job(read, cx)) == Some(true) {
             self.reading_since = Some(cx.time);
         }

@@ -29,7 +29,7 @@ use sublist::subject::match_literal;
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
 /// The subjects that a Go server does not subscribe to.
-const OWN_PROTOCOLS: [&str; 7] = [
+const OWN_PROTOCOLS: [&str; 8] = [
     "$JSC.KNOWS.",
     "$JSC.PARKED.",
     "$JSC.PASSED.",
@@ -37,6 +37,7 @@ const OWN_PROTOCOLS: [&str; 7] = [
     "$JSC.REPAIR.",
     "$JSC.STORED.",
     "$JSC.WAKE",
+    "$JSC.WITHDRAW",
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -325,6 +326,13 @@ impl Host for Port<'_> {
     fn has_stalling_route(&self, server_id: &str) -> bool {
         let other = server_id.strip_prefix("ID").and_then(|number| number.parse::<usize>().ok());
         other.is_some_and(|other| self.router.transit.stalls.contains(&(self.server, other)))
+    }
+
+    fn report_foreign_server(&mut self, server_id: &str) {
+        let line = format!("[{}] does not redial {server_id}", self.server);
+        if !self.router.log.contains(&line) {
+            self.router.log.push(line);
+        }
     }
 
     fn nearest_clusters(&self) -> Vec<String> {

@@ -4,6 +4,7 @@
 //! changes no other.
 
 use super::effects::Listeners;
+use super::retention::retry_failed;
 use super::{kept, source_consumers};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
@@ -15,6 +16,7 @@ use crate::consumer::{Consumer, Counted, Turn};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::catalog::validate::{complete_consumer, matches_existing};
+use crate::shard::recovery::files::has_files;
 use crate::shard::recovery::opened::Opened;
 use crate::shard::scheduler::store_queue::{Phase, StoreState};
 use crate::shard::timers::Asset;
@@ -192,6 +194,10 @@ impl StreamEntry {
         }
         let has_config = is_there && stored.is_some_and(|stored| stored.config == config);
 
+        if !is_replica && has_files(self.stream.config().storage, &config) {
+            // Its first state may be at the end of the stream.
+            self.sync.flush_order.before_state(&mut self.stream);
+        }
         let files = self.consumer_files((name, created), config, cx);
         let builder = ConsumerBuilder::new(&self.account, &self.stream, (name, created), cx);
         let builder = builder
@@ -207,8 +213,10 @@ impl StreamEntry {
             // The leader's state replaces a damaged one.
             opened => opened.and_then(Result::ok),
         };
-        let earlier =
-            earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
+        let earlier = earlier.filter(ConsumerStore::has_state).and_then(|mut store| {
+            store.convert_stored_times(cx.now);
+            store.state().ok().cloned()
+        });
         // No log has the initial state of a replica, so its files must.
         let is_unsaved = is_replica && earlier.is_none() && initial.is_some();
 
@@ -449,6 +457,7 @@ impl StreamEntry {
         self.consumers.record_interest(entry.consumer.config(), &mut self.stream);
         // The next consumer must not get the messages that this one has acknowledged.
         self.flush_deferred(cx);
+        retry_failed(self, cx);
         self.release(entry.responses, None, cx);
         true
     }

@@ -56,6 +56,24 @@ fn an_origin_is_copied_whatever_its_consumer_limits() {
 }
 
 #[test]
+fn a_consumer_that_asks_for_more_than_a_source_is_held_to_the_limits() {
+    let mut server = with_origin("limits");
+    let limits = json!({"max_ack_pending": 5, "inactive_threshold": SECOND});
+    server.change("O", &json!({"consumer_limits": limits}));
+    for (direct, sourcing) in [(false, false), (false, true), (true, false), (true, true)] {
+        for (acks, pending, seconds) in [("none", 0, 3_600), ("explicit", 6, 1)] {
+            let config = json!({
+                "name": "JS_x", "deliver_subject": "nobody", "direct": direct, "sourcing": sourcing,
+                "ack_policy": acks, "max_ack_pending": pending, "inactive_threshold": seconds * SECOND
+            });
+            let response = server.create_consumer("O", config);
+            assert_eq!(response["error"]["code"], 400, "{response}");
+        }
+    }
+    ask_and_leave(&mut server);
+}
+
+#[test]
 fn the_durable_of_a_source_outlasts_the_inactive_threshold_of_its_origin() {
     let mut server = with_origin("interest");
     server.change("O", &json!({"consumer_limits": {"inactive_threshold": 10 * SECOND}}));
@@ -128,6 +146,28 @@ fn a_change_to_interest_keeps_what_a_full_copy_has_refused() {
     server.change("T", &json!({"max_msgs": -1}));
     server.seconds(6);
     assert_eq!((server.messages("T"), server.messages("O")), (4, 0));
+}
+
+/// The copy asked again before flow control came, so it acknowledged only every 1,000 messages.
+#[test]
+fn an_origin_releases_what_a_full_copy_has_stored() {
+    for (retention, pending) in [("interest", -1), ("workqueue", -1), ("workqueue", 5)] {
+        for mut copy in copies() {
+            let mut server = with_origin(retention);
+            server.change("O", &json!({"consumer_limits": {"max_ack_pending": pending}}));
+            copy["max_msgs"] = 1.into();
+            copy["discard"] = "new".into();
+            server.stream(copy.clone());
+            server.seconds(3);
+            server.publish_many("o.a", 9);
+            for room in [2_u64, 5, 9] {
+                server.change("T", &json!({"max_msgs": room}));
+                server.seconds(6);
+                let held = (server.messages("T"), server.messages("O"));
+                assert_eq!(held, (room, 9 - room), "{retention} {pending} {copy}");
+            }
+        }
+    }
 }
 
 #[test]
@@ -221,29 +261,25 @@ fn copied_jobs_go_with_the_last_durable_that_has_held_them() {
     assert_eq!(server.messages("O"), 1);
 }
 
-/// The durable went on after its ack floor, and the older jobs stayed in the queue.
+/// The durable went back to the start, and delivered again what another consumer still held.
 #[test]
-fn a_source_with_a_wider_filter_gets_the_jobs_that_it_had_passed() {
-    for (first_start, second_start, left) in [(0, 0, 0), (3, 0, 0), (0, 2, 1)] {
+fn a_source_with_a_wider_filter_stores_nothing_twice() {
+    for retention in ["interest", "workqueue"] {
         for restarts in [false, true] {
-            let from = |filter: &str, start: u64| {
-                let source = json!({"name": "O", "filter_subject": filter, "opt_start_seq": start});
-                json!([source])
-            };
-            let mut server = with_origin("workqueue");
-            server.publish_many("o.b", 2);
-            server.publish("o.a", "");
-            server.stream(json!({"name": "T", "sources": from("o.a", first_start)}));
+            let mut server = with_origin(retention);
+            server.consumer("O", json!({"durable_name": "slow", "ack_policy": "explicit"}));
+            server.publish_many("o.a", 2);
+            server.stream(json!({"name": "T", "sources": sources(&["o.a"])}));
             server.seconds(5);
-            server.change("T", &json!({"sources": from("o.*", second_start)}));
+            server.change("T", &json!({"sources": sources(&["o.*"])}));
+            server.seconds(3);
             if restarts {
+                server.seed += 1;
                 server.restart();
             }
             server.publish("o.b", "");
             server.seconds(10);
-
-            let case = format!("{first_start} {second_start} {restarts}");
-            assert_eq!((server.messages("T"), server.messages("O")), (4 - left, left), "{case}");
+            assert_eq!(server.messages("T"), 3, "{retention} {restarts}");
         }
     }
 }
@@ -252,19 +288,72 @@ fn a_source_with_a_wider_filter_gets_the_jobs_that_it_had_passed() {
 #[test]
 fn a_source_asks_again_if_its_origin_cannot_search_for_its_start() {
     let mut server = with_origin("workqueue");
-    server.publish_many("o.b", 2);
-    server.publish("o.a", "");
-    server.stream(json!({"name": "T", "sources": sources(&["o.a"])}));
+    server.publish_many("o.a", 3);
+    server.stream(json!({"name": "T", "sources": [{"name": "O", "opt_start_seq": 99}]}));
     // The block leaves the cache.
     server.seconds(30);
 
     server.disk().deny("/js/$G/streams/O/msgs/1.blk");
-    let wider = json!({"name": "O", "opt_start_time": "2020-01-01T00:00:00Z"});
-    server.change("T", &json!({"sources": [wider]}));
+    let earlier = json!({"name": "O", "opt_start_time": "2020-01-01T00:00:00Z"});
+    server.change("T", &json!({"sources": [earlier]}));
     server.seconds(3);
-    assert_eq!(server.messages("T"), 1);
+    assert_eq!(server.messages("T"), 0);
 
     server.disk().end_outage();
     server.seconds(30);
     assert_eq!((server.messages("T"), server.messages("O")), (3, 0));
+}
+
+/// The work queue `T`, which has had the jobs on `o.a` and `o.b`, but not the older one on `o.c`.
+/// Returns its source too.
+fn with_finished_jobs() -> (TestServer, Value) {
+    let mut server = with_origin("limits");
+    for subject in ["o.c", "o.a", "o.b"] {
+        server.publish(subject, "");
+    }
+    let source = json!({"name": "O", "subject_transforms": [{"src": "o.a"}, {"src": "o.b"}]});
+    server.stream(json!({"name": "T", "retention": "workqueue", "sources": [source]}));
+    server.seconds(3);
+    assert_eq!(server.purge("T", ""), 2);
+    (server, source)
+}
+
+/// Its position went with its filters, so it started over.
+#[test]
+fn an_edited_source_repeats_no_finished_job() {
+    let renaming = json!([{"src": "o.a", "dest": "z"}]);
+    for (edited, expected) in [
+        (None, 1),
+        (Some(json!({"name": "O", "filter_subject": "o.a"})), 1),
+        (Some(json!({"name": "O", "subject_transforms": renaming})), 1),
+        (Some(json!({"name": "O"})), 2),
+        (Some(json!({"name": "O", "opt_start_seq": 1})), 4),
+    ] {
+        for (pauses, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+            let (mut server, same) = with_finished_jobs();
+            let pause = pauses.then_some(Value::Null);
+            for sources in pause.into_iter().chain([json!([edited.clone().unwrap_or(same)])]) {
+                server.change("T", &json!({"sources": sources}));
+                if restarts {
+                    server.seed += 1;
+                    server.restart();
+                }
+            }
+            server.publish("o.a", "");
+            server.seconds(5);
+            assert_eq!(server.messages("T"), expected, "{edited:?} {pauses} {restarts}");
+        }
+    }
+}
+
+#[test]
+fn a_source_that_returns_takes_all_of_a_recreated_origin() {
+    let (mut server, source) = with_finished_jobs();
+    server.change("T", &json!({"sources": null}));
+    server.api("STREAM.DELETE.O", "");
+    server.stream(json!({"name": "O", "subjects": ["o.*"]}));
+    server.publish_many("o.a", 4);
+    server.change("T", &json!({"sources": [source]}));
+    server.seconds(5);
+    assert_eq!(server.messages("T"), 4);
 }

@@ -48,6 +48,13 @@ impl FileStore {
         self.check_open()?;
         // A failure shows in `writable` below.
         let _ = self.settle_purge();
+        if self.failed.can_retry()
+            && matches!(self.failed.error(), Some(StoreError::Exhausted(_)))
+            && let Err(error @ StoreError::Exhausted(_)) = self.write_again()
+        {
+            // A purge makes room, but frees no descriptor.
+            return Err(error);
+        }
         let mut is_full = match self.writable() {
             Ok(()) => false,
             Err(error) if error.is_passing() => true,
@@ -71,6 +78,13 @@ impl FileStore {
         }
 
         let mut swapped = self.swap_directory(index, last);
+        if !is_full
+            && let Err(error @ StoreError::Exhausted(_)) = &swapped
+            && self.discard_staged(index)
+        {
+            self.totals.last = before;
+            return Err(error.clone());
+        }
         if swapped.as_ref().is_err_and(StoreError::is_passing) {
             is_full = true;
             let _ = self.settle_sync();
@@ -102,6 +116,7 @@ impl FileStore {
         self.index = Default::default();
         self.index.mark_stale();
         self.clear_failure();
+        self.overdue_limits = None;
         self.report_many(messages, bytes);
 
         if is_full {
@@ -111,6 +126,16 @@ impl FileStore {
             self.change_meta()?;
         }
         Ok(held)
+    }
+
+    /// Cleans up after a purge that could not stage its block. Returns whether the store can go on:
+    /// for a staged key, recovery would remove the block that later gets this `index`.
+    fn discard_staged(&self, index: u32) -> bool {
+        let staging = self.paths.new_msgs();
+        let has_key = self.has_file(&staging.join(format!("{index}.key")));
+        // Recovery or the next purge removes what stays.
+        let _ = remove_dir_if_exists(self.disk.as_ref(), &staging);
+        has_key == Ok(false)
     }
 
     fn swap_directory(&mut self, index: u32, last: Mark) -> StoreResult<Block> {
@@ -149,7 +174,7 @@ impl FileStore {
         swap.remove_dir(disk.clone(), old.clone());
         // Durable before the old directory goes: from here on recovery finishes the purge.
         swap.sync_dir(disk.clone(), self.paths.dir.clone());
-        swap.rename(disk.clone(), self.paths.msgs.clone(), old);
+        swap.rename_or_remove(disk.clone(), self.paths.msgs.clone(), old);
         swap.rename(disk.clone(), staging, self.paths.msgs.clone());
         swap.sync_dir(disk, self.paths.dir.clone());
 
@@ -201,12 +226,30 @@ impl FileStore {
         let (mut messages, mut bytes) = (0u64, 0u64);
         let mut last_removed = 0u64;
         let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
-        while messages < wanted
+        let Totals { messages: mut held, first, .. } = self.totals;
+        // The matches that turn out to be damaged, each at the lowest sequence that it can have.
+        // They count towards `wanted`, or messages that are to be kept would go in their place.
+        let mut lost: Vec<u64> = Vec::new();
+        'blocks: while messages < wanted
             && let Some(block) = self.blocks.get(position).filter(|b| blocks.contains(&b.index))
             && (below == 0 || block.first.seq < below)
         {
-            for seq in self.matches_in_block(position, &request.filter, below, wanted - messages)? {
-                if let Some(removed) = self.take_out(seq, Removal::Request)? {
+            let found = self.matches_in_block(position, &request.filter, below, wanted - messages);
+            for seq in found.inspect_err(|_| self.report_many(messages, bytes))? {
+                if request.keep > 0 && self.totals.messages + messages != held {
+                    // A store that could not count its subjects anew has failed.
+                    self.removable()?;
+                    held = self.totals.messages + messages;
+                    let left = self.matches(&request.filter).total.unwrap_or(0);
+                    let count = total.unwrap_or(0).saturating_sub(messages + left) as usize;
+                    lost = self.lost.sequences.range(first.seq..).take(count).copied().collect();
+                }
+                if messages + lost.partition_point(|it| *it < seq) as u64 >= wanted {
+                    break 'blocks;
+                }
+
+                let taken = self.take_out(seq, Removal::Request);
+                if let Some(removed) = taken.inspect_err(|_| self.report_many(messages, bytes))? {
                     messages += 1;
                     bytes += removed.bytes;
                     last_removed = seq;
@@ -335,7 +378,8 @@ impl FileStore {
             && block.last.seq < seq
         {
             if !block.is_empty() {
-                let (gone, size) = self.empty_block(position, Removal::Request)?;
+                let emptied = self.empty_block(position, Removal::Request);
+                let (gone, size) = emptied.inspect_err(|_| self.report_many(messages, bytes))?;
                 messages += gone;
                 bytes += size;
             }
@@ -346,7 +390,8 @@ impl FileStore {
             && block.first.seq < seq
             && !block.is_empty()
         {
-            let (gone, size) = self.remove_head(position, seq)?;
+            let removed = self.remove_head(position, seq);
+            let (gone, size) = removed.inspect_err(|_| self.report_many(messages, bytes))?;
             messages += gone;
             bytes += size;
         }
@@ -354,7 +399,8 @@ impl FileStore {
         self.select_first();
         if self.totals.messages > 0 {
             let position = self.position_of(self.totals.first.seq).unwrap_or_default();
-            self.refresh_first_time(position)?;
+            // A timestamp that cannot be read now is looked up on demand.
+            let _ = self.refresh_first_time(position);
             self.select_first();
         }
 
@@ -378,7 +424,11 @@ impl FileStore {
             && let Some(first) = block.next_live(block.first.seq)
             && first < seq
         {
-            match self.take_out(first, if rewrite { Removal::Replay } else { Removal::Request })? {
+            let removal = if rewrite { Removal::Replay } else { Removal::Request };
+            match self
+                .take_out(first, removal)
+                .inspect_err(|_| self.report_many(messages, bytes))?
+            {
                 Some(removed) => {
                     messages += 1;
                     bytes += removed.bytes;
@@ -609,7 +659,8 @@ impl FileStore {
 
     /// Takes all records of sequences above `seq` out of a block.
     fn cut_block(&mut self, position: usize, seq: u64, timestamp: i64) -> StoreResult<()> {
-        self.load_block(position)?;
+        // The later blocks are gone already, so the truncation cannot be repeated.
+        self.load_block(position).map_err(|error| self.fail(error))?;
         let block = &mut self.blocks[position];
         let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
         // Tombstones of sequences that will be given out again must go too.
@@ -758,7 +809,8 @@ impl FileStore {
                 if messages == 0 {
                     self.bury_displaced()?;
                 }
-                let (gone, size) = self.empty_block(position, Removal::Request)?;
+                let emptied = self.empty_block(position, Removal::Request);
+                let (gone, size) = emptied.inspect_err(|_| self.report_many(messages, bytes))?;
                 messages += gone;
                 bytes += size;
             }

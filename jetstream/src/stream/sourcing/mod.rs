@@ -10,6 +10,7 @@ mod info;
 mod link;
 mod mirror;
 pub mod names;
+mod origin_gets;
 mod recovery;
 mod request;
 mod restore_point;
@@ -20,6 +21,7 @@ mod succession;
 mod tests;
 
 pub use info::StreamSourceInfo;
+pub use origin_gets::Withdrawal;
 pub use restore_point::RestorePoint;
 
 use super::Stream;
@@ -38,6 +40,9 @@ use link::{Link, Phase};
 use request::Kind;
 use succession::Retired;
 
+/// The longest subject that a heartbeat may name for a flow control reply. Each link keeps one.
+const MAX_FLOW_REPLY_BYTES: usize = 4096;
+
 /// The maximum number of links serviced in one turn, since each may request a consumer.
 const MAX_PER_TURN: usize = 16;
 
@@ -53,17 +58,30 @@ pub(super) struct Sourcing {
     restore_point: Option<Box<RestorePoint>>,
     /// See [`Stream::set_emptied`].
     emptied: Option<Timestamp>,
+    /// When the last [`Withdrawal`] expires.
+    withdrawn_until: Option<Timestamp>,
+    /// When the leader that has made it makes the next one.
+    next_withdrawal: Option<Timestamp>,
 }
 
 impl Sourcing {
     pub(super) fn next_deadline(&self) -> Option<Timestamp> {
         let deletions = self.retired.iter().filter_map(|it| it.due);
-        self.links.iter().filter_map(Link::deadline).chain(deletions).min()
+        let others = deletions.chain(self.withdrawn_until).chain(self.next_withdrawal);
+        self.links.iter().filter_map(Link::deadline).chain(others).min()
     }
 
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         self.links.iter_mut().for_each(|link| link.clock_stepped(step));
         step.shift(self.retired.iter_mut().filter_map(|it| it.due.as_mut()));
+        step.shift(self.withdrawn_until.iter_mut().chain(&mut self.next_withdrawal));
+    }
+
+    /// Schedules the requests that links have left out during a write error.
+    pub(super) fn wake_idle(&mut self, now: Timestamp) {
+        for link in self.links.iter_mut().filter(|link| matches!(link.phase, Phase::Idle)) {
+            link.wait(std::time::Duration::ZERO, now);
+        }
     }
 
     fn link(&self, number: usize) -> Option<&Link> {
@@ -105,6 +123,9 @@ impl Stream {
         let mirror = self.config.mirror.iter().map(|source| Link::new(Kind::Mirror, source));
         let sources = self.config.sources.iter().map(|source| Link::new(Kind::Source, source));
         self.sourcing.links = mirror.chain(sources).collect();
+        for link in &mut self.sourcing.links {
+            link.began_empty = self.last_sequence.get() < self.config.first_seq.max(1);
+        }
         if self.config.mirror.is_none() {
             self.recover_positions((0..self.sourcing.links.len()).collect());
         }
@@ -130,7 +151,10 @@ impl Stream {
         let retired = self.sourcing.retired.iter();
         consumers.extend(retired.map(|it| (it.origin.clone(), it.name.clone())));
         for (source, name) in consumers {
-            self.send_now(Outbound::plain(request::delete_subject(&source, &name), ""));
+            // Nobody reads the reply, but without a subject for it this would count as no request.
+            let prefix = request::reply_prefix_for(&source, Some(name.as_str()), &self.context);
+            let deletion = Outbound::plain(request::delete_subject(&source, &name), "");
+            self.send_now(Outbound { reply: format!("{prefix}.unread").into(), ..deletion });
         }
     }
 
@@ -257,6 +281,7 @@ impl Stream {
     /// Runs the link timers that are due.
     pub(super) fn tick_sourcing(&mut self, now: Timestamp) {
         self.delete_retired(now);
+        self.review_withdrawal(now);
 
         let mut left = MAX_PER_TURN;
         for number in 0..self.sourcing.links.len() {
@@ -287,6 +312,7 @@ impl Stream {
                     self.retry(number, now);
                     self.probe(number);
                 }
+                Phase::Receiving { drains_until: Some(_), .. } => self.retry(number, now),
                 Phase::Receiving { .. } => {
                     link.stalled();
                     self.retry(number, now);
@@ -383,6 +409,7 @@ impl Stream {
                     if !is_valid || !error.is(ErrorKind::StreamStoreFailed) =>
                 {
                     link.record_refusal(error);
+                    self.review_withdrawal(now);
                 }
                 _ => link.refusal = None,
             }
@@ -390,25 +417,36 @@ impl Stream {
         published
     }
 
+    /// Acknowledges what a link has stored.
+    fn answer_flow_control(&mut self, number: usize, reply: Bytes, now: Timestamp) {
+        let Some(link) = self.sourcing.link_mut(number) else { return };
+        if !is_flow_control_reply(&reply) {
+            return;
+        }
+
+        let mut header = b"NATS/1.0\r\n".to_vec();
+        super::republish::put(&mut header, headers::LAST_CONSUMER, link.delivered);
+        super::republish::put(&mut header, headers::LAST_STREAM, link.origin_sequence);
+        header.extend_from_slice(b"\r\n");
+        link.ack_floor = link.ack_floor.and(Some(link.origin_sequence));
+        let is_drained = link.is_draining();
+        // The reply must not leave before what it acknowledges is durable.
+        self.send_held(Outbound::status(reply, header));
+        if is_drained {
+            self.retry(number, now);
+        }
+    }
+
     /// Answers flow control, and uses heartbeats to detect lost deliveries.
     fn control(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         if !message.reply.is_empty() {
-            if !is_flow_control_reply(&message.reply) {
-                return;
-            }
-            // The reply acknowledges what is stored, so it must not leave before that is durable.
-            let mut header = b"NATS/1.0\r\n".to_vec();
-            super::republish::put(&mut header, headers::LAST_CONSUMER, link.delivered);
-            super::republish::put(&mut header, headers::LAST_STREAM, link.origin_sequence);
-            header.extend_from_slice(b"\r\n");
-            link.ack_floor = link.ack_floor.and(Some(link.origin_sequence));
-            self.send_held(Outbound::status(message.reply.clone(), header));
-            return;
+            return self.answer_flow_control(number, message.reply.clone(), now);
         }
 
         let wanted = headers::value(&message.header, headers::CONSUMER_STALLED);
-        let wanted = wanted.filter(|reply| !reply.is_empty()).map(Bytes::copy_from_slice);
+        let wanted = wanted.filter(|reply| (1..=MAX_FLOW_REPLY_BYTES).contains(&reply.len()));
+        let wanted = wanted.map(Bytes::copy_from_slice);
         let is_unheard = link.heartbeat(wanted.as_ref(), now);
         let delivered = headers::value(&message.header, headers::LAST_CONSUMER);
         let delivered = delivered.and_then(super::publish_headers::number).unwrap_or(0);
@@ -420,7 +458,12 @@ impl Stream {
         // A durable consumer may have been made anew, under the same name and subject.
         let starts_anew = delivered == 0 && link.is_durable();
         let has_ended = message.header == headers::ORIGIN_STEPS_DOWN;
-        if has_ended || ((delivered > 0 || starts_anew) && delivered != link.delivered) {
+        if link.is_draining() && delivered > link.delivered {
+            // A request for flow control follows the heartbeat, unless an earlier one is open.
+            if let Some(reply) = wanted {
+                self.answer_flow_control(number, reply, now);
+            }
+        } else if has_ended || ((delivered > 0 || starts_anew) && delivered != link.delivered) {
             link.next_sequence = link.origin_sequence.saturating_add(1);
             self.retry(number, now);
         } else if let Some(reply) = wanted.filter(|reply| is_flow_control_reply(reply)) {

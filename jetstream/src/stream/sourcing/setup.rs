@@ -3,14 +3,17 @@
 use super::RestorePoint;
 use super::history::HistoryStart;
 use super::link::{Level, Phase, REPEAT_INTERVAL, REPLY_TIMEOUT, RESET_TIMEOUT};
-use super::request::{self, CreateResponse, Kind};
+use super::request::{self, CreateResponse, Kind, MAX_TEXT_BYTES};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use crate::consumer::config::request::set_earlier_start;
 use crate::headers;
 use crate::store::PurgeRequest;
+use crate::store::source_positions::usable_identity;
 use crate::stream::Stream;
 use crate::stream::message::{Inbound, Outbound, StreamEffect};
 use crate::types::{StreamSequence, StreamState};
+use crate::util::text::shortened;
 use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
 
@@ -146,6 +149,8 @@ impl Stream {
             request::consumer_config(link.kind, name, deliver_subject, stream, account, domain);
         request::set_filters(&mut config, source);
 
+        // The ack floor of a durable counts the messages that this stream has lost.
+        let refills = link.began_empty && self.sourcing.emptied.is_some();
         let mut start_sequence = 0;
         let mut start_time = None;
         match link.kind {
@@ -179,6 +184,9 @@ impl Stream {
             config.deliver_policy = DeliverPolicy::ByStartTime;
             config.opt_start_time = start_time;
         }
+        if refills {
+            set_earlier_start(&mut config);
+        }
         config
     }
 
@@ -198,7 +206,7 @@ impl Stream {
                 Kind::Mirror => "mirror",
                 Kind::Source => "source",
             };
-            let text = String::from_utf8_lossy(&message.payload);
+            let text = shortened(&String::from_utf8_lossy(&message.payload), MAX_TEXT_BYTES);
             let text = crate::quote::quote(&text);
             self.warn(format!("JetStream bad {kind} consumer create response: {text}"));
             return;
@@ -241,7 +249,7 @@ impl Stream {
     /// start. Returns false if the link has to ask again.
     fn recognize_origin(&mut self, number: usize, header: &[u8], now: Timestamp) -> bool {
         let Some(link) = self.sourcing.link_mut(number) else { return false };
-        let identity = headers::value(header, headers::STREAM_IDENTITY).unwrap_or_default();
+        let identity = usable_identity(headers::value(header, headers::STREAM_IDENTITY));
         let was_known = !identity.is_empty() && !link.identity.is_empty();
         if was_known && link.identity.as_bytes() != identity {
             link.start_anew();
@@ -250,13 +258,13 @@ impl Stream {
 
         let start = HistoryStart::of_header(header);
         let point = RestorePoint::of_header(header);
-        link.knows_history = start.is_some();
+        link.knows_history = start.is_some() && point.as_ref().is_none_or(RestorePoint::has_end);
         let asks_again = match link.kind {
             Kind::Source => {
                 start.is_some_and(|it| self.resume_emptied(number, &it))
                     || point.is_some_and(|it| self.resume_restored(number, &it))
             }
-            Kind::Mirror => self.check_mirror(number, start.as_ref(), point.as_ref()),
+            Kind::Mirror => self.check_mirror(number, start.as_ref(), point.as_ref(), now),
         };
 
         let Some(link) = self.sourcing.link_mut(number) else { return false };

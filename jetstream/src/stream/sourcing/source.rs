@@ -1,7 +1,6 @@
 //! Deliveries of sources.
 
 use super::delivery::{Delivery, source_header};
-use super::mirror::stripped;
 use crate::api::error::ErrorKind;
 use crate::headers;
 use crate::stream::Stream;
@@ -22,6 +21,9 @@ impl Stream {
         if link.counts_anew(&delivery) {
             link.next_sequence = link.origin_sequence.saturating_add(1);
             return self.retry(number, now);
+        }
+        if link.is_draining() {
+            return;
         }
 
         let origin_sequence = link.origin_sequence;
@@ -47,8 +49,11 @@ impl Stream {
         link.taken = delivery.stream_sequence;
         link.taken_time = Some(delivery.timestamp);
         link.set_pending(delivery.pending);
+        if link.was_copied_before(&delivery, &message.subject) {
+            return;
+        }
 
-        let mut header = stripped(&message.header).to_vec();
+        let mut header = headers::without_conditions(&message.header).to_vec();
         headers::remove(&mut header, headers::STREAM_SOURCE);
         let (name, identity) = (&link.index_name, &link.identity);
         let value = source_header(name, delivery.stream_sequence, &message.subject, identity);
@@ -87,6 +92,10 @@ impl Stream {
                     link.taken = taken;
                     link.taken_time = taken_time;
                     link.next_sequence = delivery.stream_sequence;
+                    link.start_draining(now);
+                    if link.is_draining() {
+                        return;
+                    }
                 }
                 self.retry(number, now);
             }

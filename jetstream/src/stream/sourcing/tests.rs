@@ -3,6 +3,9 @@ use crate::api::error::ErrorKind;
 use crate::config::{
     DiscardPolicy, ExternalStream, StreamConsumerSource, StreamSource, SubjectTransformConfig,
 };
+use crate::store::StoreEffect;
+use crate::store::error::StoreError;
+use crate::store::source_positions::SourcePosition;
 use crate::stream::tests::{Bench, START, config, header, seconds, sequence};
 use crate::stream::{Published, StreamContext};
 use std::time::Duration;
@@ -359,7 +362,8 @@ fn silent_origin_is_asked_anew() {
 /// The last sequence that the stream acknowledges to its origin.
 fn acknowledged(bench: &mut Bench, on: SubscriptionId) -> String {
     let request = b"NATS/1.0 100 FlowControl Request\r\n\r\n";
-    let effects = receive(bench, on, "", "$JS.FC.O.C.z", request, "");
+    let mut effects = receive(bench, on, "", "$JS.FC.O.C.z", request, "");
+    effects.retain(|effect| matches!(effect, StreamEffect::Send(_)));
     let [StreamEffect::Send(reply)] = &effects[..] else { panic!("{effects:?}") };
     let last = headers::value(&reply.header, headers::LAST_STREAM).expect("a sequence");
     String::from_utf8_lossy(last).into_owned()
@@ -623,9 +627,9 @@ fn mirror_that_has_caught_up_says_so_once() {
     let on = connect(&mut bench, &requested, 0);
     let far = "$JS.ACK.O.C.1.1.1.1700000000000000000.10";
     let effects = receive(&mut bench, on, "foo", far, b"", "x");
-    assert!(!effects.contains(&StreamEffect::MirrorCaughtUp));
-    assert!(deliver(&mut bench, on, "foo", 2, 2, &[]).contains(&StreamEffect::MirrorCaughtUp));
-    assert!(!deliver(&mut bench, on, "foo", 3, 3, &[]).contains(&StreamEffect::MirrorCaughtUp));
+    assert!(!effects.contains(&StreamEffect::OriginGetsChanged));
+    assert!(deliver(&mut bench, on, "foo", 2, 2, &[]).contains(&StreamEffect::OriginGetsChanged));
+    assert!(!deliver(&mut bench, on, "foo", 3, 3, &[]).contains(&StreamEffect::OriginGetsChanged));
 }
 
 #[test]
@@ -1066,6 +1070,34 @@ fn offer_durable(
     subscription_in(&receive(bench, request.responses, "", "", &header(fields), &body.to_string()))
 }
 
+#[test]
+fn a_full_copy_waits_for_flow_control_until_its_next_request() {
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        for end in ["flow control", "restart", "time"] {
+            let discard = DiscardPolicy::New;
+            let mut bench = Bench::new(StreamConfig { max_msgs: 1, discard, ..config.clone() });
+            let asked = request(&mut bench);
+            let on = offer_durable(&mut bench, &asked, 0, &[]).expect("a subscription");
+            deliver(&mut bench, on, "foo", 1, 1, &[]);
+            deliver(&mut bench, on, "foo", 2, 2, &[]);
+            bench.stream.remove(sequence(1), bench.now).expect("open");
+            deliver(&mut bench, on, "foo", 3, 3, &[]);
+            let heartbeat = b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 3\r\n\r\n";
+            receive(&mut bench, on, "", "", heartbeat, "");
+            assert!(bench.held().is_empty());
+
+            if end == "flow control" {
+                assert_eq!(acknowledged(&mut bench, on), "1");
+            } else if end == "restart" {
+                deliver(&mut bench, on, "foo", 1, 1, &[]);
+            }
+            assert_eq!(is_waiting(&bench), end != "time", "{end}");
+            let asked = requests(&mut bench, seconds(3));
+            assert_eq!(asked[0].config()["opt_start_seq"], 2, "{end}");
+        }
+    }
+}
+
 /// A copy that has the messages 1 to 3, and asks for its durable consumer again.
 fn asking_again(config: StreamConfig) -> (Bench, Request) {
     let mut bench = Bench::new(config);
@@ -1076,6 +1108,50 @@ fn asking_again(config: StreamConfig) -> (Bench, Request) {
     }
     let asked = requests(&mut bench, seconds(4)).remove(0);
     (bench, asked)
+}
+
+/// An error of a megabyte for each source made the stream's info take gigabytes.
+#[test]
+fn a_link_keeps_no_long_text_of_its_origin() {
+    type Attack = fn(&mut Bench, &Request, &str);
+    let attacks: [Attack; 6] = [
+        |bench, asked, long| {
+            let error = serde_json::json!({ "code": 500, "err_code": 1, "description": long });
+            respond(bench, asked, &serde_json::json!({ "error": error }).to_string());
+            assert!(is_waiting(bench));
+        },
+        |bench, asked, long| {
+            let body = serde_json::json!({ "name": long, "config": asked.config() });
+            respond(bench, asked, &body.to_string());
+        },
+        |bench, asked, long| {
+            let effects = respond(bench, asked, long);
+            assert!(format!("{effects:?}").len() < long.len());
+        },
+        |bench, asked, long| {
+            offer_durable(bench, asked, 0, &[(headers::STREAM_IDENTITY, long)]);
+        },
+        |bench, asked, long| {
+            let on = connect(bench, asked, 0);
+            let name = headers::CONSUMER_STALLED;
+            let heartbeat = format!("NATS/1.0 100 Idle Heartbeat\r\n{name}: $JS.FC.{long}\r\n\r\n");
+            receive(bench, on, "", "", heartbeat.as_bytes(), "");
+        },
+        |bench, asked, long| {
+            let on = connect(bench, asked, 0);
+            deliver(bench, on, "foo", 1, 1, &[("Nats-Rollup", long)]);
+        },
+    ];
+
+    let long = "<".repeat(50_000);
+    for (number, attack) in attacks.into_iter().enumerate() {
+        for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+            let mut bench = Bench::new(StreamConfig { allow_rollup_hdrs: true, ..config });
+            let asked = request(&mut bench);
+            attack(&mut bench, &asked, &long);
+            assert!(format!("{:?}", bench.stream.sourcing.links).len() < 10_000, "{number}");
+        }
+    }
 }
 
 /// The copy passed over the new messages of a restored work queue, and acknowledged them.
@@ -1190,5 +1266,53 @@ fn a_refused_message_shows_in_the_info_until_the_copy_is_past_it() {
         assert!(shown(&bench).is_some_and(|it| it.starts_with("cannot store message 1: ")));
         deliver(&mut bench, on, "foo", 2, 1, &[]);
         assert_eq!(shown(&bench), None);
+    }
+}
+
+#[test]
+fn a_restarted_source_dates_its_position_by_its_own_clock() {
+    let at = |time| START.saturating_add(seconds(time));
+    for is_dated in [true, false] {
+        // In the last two, the origin has got messages back from its peers or its own origin.
+        for (first, emptied, starts_over) in
+            [(0, 0, false), (1, 1, true), (1, 4, false), (3, 4, true)]
+        {
+            let (mut bench, _) =
+                asking_again(StreamConfig { sources: vec![origin("O")], ..config(&["own"]) });
+            if !is_dated {
+                let position = SourcePosition { sequence: 2, ..SourcePosition::default() };
+                bench.stream.store.set_source_position("O > >", position);
+            }
+            bench.stream.start(bench.now);
+            bench.put("own");
+
+            let start = serde_json::json!({
+                "sequence": 1, "time": at(first), "emptied": at(emptied), "may_lag": false
+            });
+            let start: history::HistoryStart = serde_json::from_value(start).expect("a start");
+            assert_eq!(bench.stream.resume_emptied(0, &start), starts_over, "{is_dated} {start:?}");
+        }
+    }
+}
+
+/// It went back to its stored position, and proposed the messages in flight again.
+#[test]
+fn a_leader_keeps_the_position_of_its_source_after_a_failed_read() {
+    for stops in [false, true] {
+        let mut bench = Bench::new(sourcing(vec![origin("O")]));
+        bench.stream.replicate(Default::default(), START);
+        bench.stream.set_leads(true, START);
+        // As after two deliveries that are proposed, and not yet committed.
+        bench.stream.sourcing.links[0].taken = 2;
+
+        let error = StoreError::ReadFailed("1.blk".to_owned());
+        if stops {
+            bench.stream.store_failed(error);
+            bench.stream.ask(0, START);
+        } else {
+            bench.stream.take_store_effect(StoreEffect::LimitsOverdue(error));
+        }
+        assert_eq!(request(&mut bench).config()["opt_start_seq"], 3, "{stops}");
+        assert!(bench.stream.trouble().is_none(), "{stops}");
     }
 }

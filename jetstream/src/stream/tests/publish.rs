@@ -305,6 +305,26 @@ fn full_stream_refuses_new_messages_in_the_go_servers_order() {
     assert_eq!(bench.code("foo.c", &[]), 10077);
 }
 
+#[test]
+fn a_subject_is_not_reported_full_of_a_message_whose_write_fails() {
+    let mut bench = Bench::new(StreamConfig {
+        discard: crate::config::DiscardPolicy::New,
+        discard_new_per_subject: true,
+        max_msgs_per_subject: 1,
+        ..config(&["a"])
+    });
+    for _ in 0..2 {
+        let message = Inbound { subject: "a".into(), reply: "reply".into(), ..Inbound::default() };
+        bench.stream.publish(message, START);
+    }
+    bench.stream.store_failed(StoreError::Io("disk on fire".to_owned()));
+    let sent = bench.sent();
+    let failures = sent.iter().filter(|it| {
+        it.subject == "reply" && String::from_utf8_lossy(&it.payload).contains("disk on fire")
+    });
+    assert_eq!(failures.count(), 2, "{sent:?}");
+}
+
 struct Limited {
     exhausted: AtomicBool,
     largest: AtomicU64,
@@ -394,6 +414,31 @@ fn republished_message_tells_where_it_is_stored_and_comes_before_the_ack() {
     );
 }
 
+/// A stream that captured them refused them, and nobody was told.
+#[test]
+fn republished_messages_have_no_conditions() {
+    for fields in [
+        &[("Nats-Expected-Stream", "S")][..],
+        &[("Nats-Expected-Last-Sequence", "0")],
+        &[("Nats-Expected-Last-Subject-Sequence", "0")],
+        &[("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "1")],
+    ] {
+        let republish = RePublish {
+            source: "foo".to_owned(),
+            destination: "rp".to_owned(),
+            headers_only: false,
+        };
+        let mut bench = Bench::new(StreamConfig {
+            republish: Some(republish),
+            allow_atomic: true,
+            ..config(&["foo"])
+        });
+        let (_, sent) = bench.publish_all("foo", fields, "hello", "reply");
+        let message = sent.iter().find(|it| it.subject == "rp").expect("a republished message");
+        assert!(message.header.starts_with(b"NATS/1.0\r\nNats-Stream: S\r\n"), "{message:?}");
+    }
+}
+
 #[test]
 fn republish_to_something_that_is_no_subject_is_suppressed() {
     let mut bench = Bench::new(StreamConfig {
@@ -415,6 +460,21 @@ fn republish_to_something_that_is_no_subject_is_suppressed() {
                 .to_owned()
         ))
     );
+}
+
+#[test]
+fn a_republished_message_is_no_command() {
+    for destination in ["$JS.API.STREAM.DELETE.S", "$JS.ACK.S.c.1.1.1.1.0"] {
+        let republish = RePublish {
+            source: "one".to_owned(),
+            destination: destination.to_owned(),
+            headers_only: false,
+        };
+        let mut bench = Bench::new(StreamConfig { republish: Some(republish), ..config(&["one"]) });
+        let message = Inbound { subject: Bytes::from_static(b"one"), ..Inbound::default() };
+        assert_eq!(bench.stream.publish(message, START), Published::Stored(sequence(1)));
+        assert!(!bench.effects().iter().any(|effect| matches!(effect, StreamEffect::Send(_))));
+    }
 }
 
 #[test]

@@ -886,6 +886,27 @@ fn what_older_servers_have_left_is_taken_over_before_clients_are_served() {
 }
 
 #[test]
+fn a_failed_migration_keeps_retained_messages_for_the_next_attempt() {
+    for refused in ["STREAM.MSG.GET.$MQTT_rmsgs", "$MQTT.rmsgs.b"] {
+        let mut world = World::new();
+        world.streams.messages.insert("$MQTT_rmsgs".to_owned(), Messages::new());
+        for (at, subject) in [(1001, "a"), (1002, "b"), (1003, "c")] {
+            let message = json!({"subject": subject, "msg": "aGk=", "flags": 1}).to_string();
+            world.streams.older.insert(at, message);
+        }
+        world.streams.sequence = 2000;
+        world.streams.refuses = Some(refused);
+        world.connect(1, "sub", false);
+        assert!(matches!(world.last(), Outcome::Failed(_)), "{refused}");
+
+        world.streams.refuses = None;
+        world.connect(2, "sub", false);
+        assert!(!world.present().0);
+        assert_eq!(world.streams.messages["$MQTT_rmsgs"].len(), 3, "{refused}");
+    }
+}
+
+#[test]
 fn a_client_that_takes_no_retained_messages_does_not_block_its_successor() {
     for leaves in [true, false] {
         let mut world = World::new();
@@ -1368,13 +1389,14 @@ fn held_ids_last_as_long_as_their_session() {
 }
 
 #[test]
-fn a_session_is_not_resumed_without_its_held_ids() {
+fn invalid_held_ids_do_not_lock_a_client_out() {
     let (mut world, _) = with_held_id();
     world.streams.store(&IdHash::of("sub").held_ids_subject(""), b"", b"damaged");
+    let sequence = world.streams.sequence;
     world.connect(2, "sub", false);
-    assert!(matches!(world.last(), Outcome::Failed(text) if text.contains("invalid packet ids")));
-    world.connect(3, "sub", true);
-    assert!(!world.present().0);
+    let Outcome::Connected { present: true, ids, .. } = world.last() else { panic!("not resumed") };
+    assert_eq!(ids, StoredIds { ids: HeldIds::default(), sequence });
+    assert!(world.log.iter().any(|line| line.contains("invalid packet ids")));
 }
 
 #[test]

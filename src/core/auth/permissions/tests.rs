@@ -57,6 +57,16 @@ fn publishing_follows_allow_then_deny() {
 }
 
 #[test]
+fn an_added_denial_acts_like_a_configured_one_on_its_copy_alone() {
+    let shared = publishing(None, &[]);
+    let mut own = shared.clone();
+    own.deny_publish("a");
+    assert!(own.restrict_publish() && !own.may_publish(b"a") && own.may_publish(b"b"));
+    assert_eq!(own.configured(), publishing(None, &["a"]).configured());
+    assert!(shared.may_publish(b"a"));
+}
+
+#[test]
 fn subscribing_follows_allow_then_deny_with_queue_groups() {
     // allow, deny, subject, queue, allowed
     type Row = (&'static [&'static str], &'static [&'static str], &'static str, &'static str, bool);
@@ -156,6 +166,15 @@ fn wide_subscriptions_reach_into_denied_subjects() {
         let p = subscribing(&[], deny);
         assert_eq!(p.reaches_denied(subject.as_bytes(), queue), reached, "{deny:?} {subject}");
     }
+}
+
+#[test]
+fn comparing_a_filter_with_the_entries_that_match_it_counts_its_steps() {
+    let long = "x".repeat(8_000);
+    let p = subscribing(&[format!("{long}.*").as_str()], &[]);
+    let check = |last: &str| steps::of(|| p.may_read(format!("{long}.{last}").as_bytes()));
+    assert!(matches!(check("a"), (0..1_000, true)));
+    assert!(matches!(check(">"), (1_000.., false)));
 }
 
 #[test]

@@ -6,7 +6,8 @@
 //! replica applies no log entries meanwhile. Stored messages survive a restart, after which the
 //! replica asks for the rest.
 //!
-//! The leader's side is [`crate::shard::replica::catchup_sender`].
+//! The leader's side is [`crate::shard::replica::catchup_sender`]. Without a leader, see
+//! [`super::unserved`].
 //!
 //! Invariants:
 //! * A replica has at most one open request, and takes messages only from that request's inbox.
@@ -16,10 +17,11 @@
 
 use super::StreamReplica;
 use super::apply::{StoreJob, awaits_blocks};
-use super::repair::{self, Repair};
+use super::repair::{self, Repair, Unfetched};
+use super::unserved::Unserved;
 use crate::entries::stream::StreamOp;
 use crate::raft::Time;
-use crate::raft::types::Index;
+use crate::raft::types::{Index, PeerId};
 use crate::shard::replica::write_back;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::headers;
@@ -75,9 +77,16 @@ pub(crate) struct CatchUp {
     inbox: String,
     /// The last sequence that the replica needs. In a repair: 0 if replay restores the messages
     /// after its position.
-    last: StreamSequence,
+    pub(super) last: StreamSequence,
     /// Set if the replica fetches lost messages rather than those after its last one.
     repair: Option<Repair>,
+    /// The repair has nobody to ask, and goes on without a reply.
+    is_alone: bool,
+    /// A peer that has asked for a repair since the last request. It gets the next one if nobody
+    /// leads.
+    pub(super) damaged_peer: Option<PeerId>,
+    /// Set while all peers can be reached, and none serves as the leader.
+    pub(super) unserved: Option<Unserved>,
     /// Messages received but not yet stored.
     messages: VecDeque<Incoming>,
     bytes: usize,
@@ -96,6 +105,26 @@ impl CatchUp {
     /// Whether messages were received that do not count as stored yet.
     pub(crate) fn has_messages(&self) -> bool {
         !self.messages.is_empty() || self.has_job
+    }
+
+    /// Like [`CatchUp::has_messages`], but the mere end of a reply does not count.
+    pub(super) fn has_entries(&self) -> bool {
+        self.messages.iter().any(|it| !it.payload.is_empty()) || self.has_job
+    }
+
+    /// Whether it can go on without hearing from a peer.
+    pub(super) fn has_work(&self) -> bool {
+        self.has_messages() || self.is_alone
+    }
+
+    pub(super) fn is_repair(&self) -> bool {
+        self.repair.is_some()
+    }
+
+    /// The peer that gets the next request if no leader takes it.
+    fn next_source(&mut self, now: Time) -> Option<PeerId> {
+        let damaged = self.damaged_peer.take();
+        self.unserved.as_mut().map_or(damaged, |it| it.ask_next(damaged, now))
     }
 
     /// The leader's positions in its sources, if the next message, which decodes to `op`, ends the
@@ -133,12 +162,19 @@ pub(crate) struct SyncRequest {
     /// Our extension: the replica asks for [`SOURCE_POSITIONS`] and [`COMMIT_INDEX`].
     #[serde(default)]
     pub state_headers: bool,
-    /// Our extension: the replica asks for [`REMOVED_IDS`].
+    /// Our extension: the replica asks for [`REMOVED_IDS`], which a repair never does.
     #[serde(default)]
     pub removed_ids: bool,
     /// Our extension: readers wait for these messages, so no rate applies.
     #[serde(default)]
     pub urgent: bool,
+}
+
+impl SyncRequest {
+    /// Whether a direct request, which only our servers send, is for a repair.
+    pub(crate) fn is_repair(&self) -> bool {
+        !self.removed_ids
+    }
 }
 
 impl StreamReplica {
@@ -155,9 +191,11 @@ impl StreamReplica {
         repair: Option<Repair>,
         cx: &mut ClusterContext<'_>,
     ) {
+        // The only member has no successor, and new peers need its log before they can reply.
+        let keeps_lead = repair.is_some() && cx.groups.peers(self.id) == [cx.own];
         self.progress.catch_up =
             Some(CatchUp { last, repair, due: cx.time, reported: cx.time, ..CatchUp::default() });
-        if self.leads.is_some() {
+        if self.leads.is_some() && !keeps_lead {
             cx.step_down(self.id, None);
         }
         cx.work.stalled.insert(self.id);
@@ -184,18 +222,29 @@ impl StreamReplica {
         catch_up.repair.is_some() || consumers.any(|it| it.group.peers == [cx.own])
     }
 
+    /// Whether another server leads and takes requests. One that is elected while it lacks messages
+    /// does not subscribe.
+    pub(super) fn is_served(&self, cx: &ClusterContext<'_>) -> bool {
+        self.leader.is_some_and(|leader| leader != cx.own)
+            && cx.out.has_interest(&cx.settings.system_account, self.sync.as_bytes())
+    }
+
     /// Asks the leader for what is still missing, with a new inbox: late messages of an earlier
     /// request would be out of order.
     pub(super) fn request_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
         self.close_inbox(cx);
         let is_urgent = self.is_catch_up_urgent(cx);
+        let is_served = self.is_served(cx);
+        let others = self.repair_peers(cx);
+        let is_alone = others.as_ref().is_some_and(Vec::is_empty);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         catch_up.is_urgent = is_urgent;
+        catch_up.is_alone = is_alone;
         let Some((stream, raft)) = cx.engine.stream(self.stream).zip(cx.groups.raft(self.id))
         else {
             return;
         };
-        if self.failure.is_some() || cx.work.inboxes.len() >= MAX_REQUESTED {
+        if is_alone || self.failure.is_some() || cx.work.inboxes.len() >= MAX_REQUESTED {
             return;
         }
 
@@ -211,6 +260,8 @@ impl StreamReplica {
             urgent: is_urgent,
         };
 
+        let system = &cx.settings.system_account;
+        let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
         let mut subject = self.sync.clone();
         if let Some(repair) = &mut catch_up.repair {
             let Some((first, last)) = repair::wanted(stream, !catch_up.last.is_zero()) else {
@@ -221,8 +272,8 @@ impl StreamReplica {
             request.min_applied = cx.groups.handed_over(self.id).0;
             // A Go server answers only while it leads. Each request to a Go follower would wait for
             // its timeout.
-            let system = &cx.settings.system_account;
             let mut peers = raft.members().peers.clone();
+            peers.extend(others.into_iter().flatten());
             peers.retain(|peer| {
                 *peer != cx.own
                     && (Some(*peer) == self.leader
@@ -230,21 +281,27 @@ impl StreamReplica {
             });
 
             // The leader is asked first, then the peers in the order of their ids.
-            let peers = || peers.iter().copied();
-            let next = peers().filter(|peer| Some(*peer) > repair.peer).min().or(peers().min());
+            let next = repair::next_peer(&peers, repair.peer);
             let leader = self.leader.filter(|leader| *leader != cx.own && repair.peer.is_none());
-            repair.peer = leader.or(next);
-            if let Some(follower) = repair.peer.filter(|peer| Some(*peer) != self.leader) {
-                subject = repair::subject(follower);
+            repair.ask(leader.or(next));
+            if repair.peer.is_none() && self.leads.is_some() {
+                return;
+            }
+            if let Some(peer) = repair.peer
+                && (Some(peer) != self.leader || (!is_served && cx.has_extensions(peer)))
+            {
+                subject = repair::subject(peer);
                 request.group = self.group.clone();
             }
-        } else if self.leader.is_none_or(|leader| leader == cx.own) {
+        } else if let Some(peer) = catch_up.next_source(cx.time).filter(|_| !is_served) {
+            subject = repair::subject(peer);
+            request.group = self.group.clone();
+        } else if !has_leader {
             return;
         }
 
         // A Go leader subscribes a moment after its election. One of version 2.14 that moves a
         // single replica leads for only half a second at a time, so the next check must ask again.
-        let system = &cx.settings.system_account;
         let is_seen = catch_up.repair.is_some() || cx.out.has_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
 
@@ -263,13 +320,21 @@ impl StreamReplica {
             self.progress.catch_up.as_mut().filter(|it| it.bytes < MAX_KEPT_BYTES)
         {
             catch_up.due = now + STALLED_AFTER;
+            if !catch_up.is_repair()
+                && let Some(unfetched) = Unfetched::decode(&message.payload, now)
+            {
+                if let Some(unserved) = &mut catch_up.unserved {
+                    unserved.declined(unfetched);
+                }
+                return;
+            }
             catch_up.bytes += message.payload.len() + OVERHEAD;
             catch_up.messages.push_back(message.clone());
         }
     }
 
     /// Ends the current request of a catch-up; the next one follows soon.
-    fn close_inbox(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(super) fn close_inbox(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         catch_up.messages = VecDeque::new();
         catch_up.bytes = 0;
@@ -309,7 +374,10 @@ impl StreamReplica {
 
     /// Stores the messages of one turn, as far as the write budget allows.
     fn store_batch(&mut self, cx: &mut ClusterContext<'_>) {
+        // After a start the assignment may be old, and leave out a peer that has the messages.
+        let others = self.repair_peers(cx).filter(|_| !cx.meta.assignments().is_recovering());
         let Some(catch_up) = &mut self.progress.catch_up else { return };
+        catch_up.is_alone = false;
         let system = &cx.settings.system_account;
         let mut left = match catch_up.repair {
             Some(_) => MAX_REPAIR_BYTES_PER_TURN,
@@ -417,12 +485,11 @@ impl StreamReplica {
         let Some(replica) = cx.engine.replica(self.stream) else { return };
         let mut is_complete = replica.last_sequence() >= catch_up.last;
         if let Some(repair) = &mut catch_up.repair {
-            let members =
-                cx.groups.raft(self.id).map_or(usize::MAX, |raft| raft.members().peers.len());
-            let repairs = repair.read(replica, &for_repair, members.saturating_sub(1));
+            let is_up_to_date = !catch_up.last.is_zero();
+            let repairs =
+                repair.read(replica, &for_repair, others.as_deref(), is_up_to_date, cx.time);
             catch_up.has_job = !repairs.is_empty();
-            is_complete =
-                !catch_up.has_job && repair::wanted(replica, !catch_up.last.is_zero()).is_none();
+            is_complete = !catch_up.has_job && repair::wanted(replica, is_up_to_date).is_none();
             if catch_up.has_job
                 && cx.with_stream(self.stream, |it, cx| it.spawn_repair(repairs, cx)) == Some(true)
             {
@@ -479,10 +546,11 @@ impl StreamReplica {
     /// Logs the progress of a long catch-up, and repeats the request of one that has stalled, or
     /// whose urgency has changed.
     pub(in crate::shard::replica) fn check_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
+        let returns_to_leader = self.check_unserved(cx);
         let is_urgent = self.is_catch_up_urgent(cx);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         // A Go leader keeps to no rate.
-        let changes_pace = is_urgent != catch_up.is_urgent
+        let changes_pace = (returns_to_leader || is_urgent != catch_up.is_urgent)
             && !catch_up.has_job
             && self.leader.is_some_and(|leader| cx.has_extensions(leader));
         let is_due = changes_pace || (catch_up.due <= cx.time && !catch_up.has_messages());

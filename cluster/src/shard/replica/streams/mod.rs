@@ -6,13 +6,14 @@
 //!
 //! Invariant: a replica reaches no other one. It reports itself consistent only while it has
 //! replayed its log and lacks no message. How it applies entries is in [`apply`], and how it
-//! fetches messages in [`catchup`] and [`repair`].
+//! fetches messages in [`catchup`], [`unserved`] and [`repair`].
 
 mod apply;
 pub(super) mod catchup;
 mod power_loss;
 pub(super) mod read_failure;
 pub(crate) mod repair;
+mod unserved;
 
 use super::checks;
 use super::compaction::PendingSnapshot;
@@ -49,6 +50,9 @@ const NEW_FOR: Time = Time::from_secs(2);
 /// How long a new leader waits for the meta leader before it expires messages by the age it has.
 const AWAIT_META_HEARTBEATS: u32 = 5;
 
+/// No stream has reached this sequence, but a client may ask a consumer to start there.
+const MAX_SKIPPED: u64 = 1 << 56;
+
 /// This server's replica of a stream.
 #[derive(Default)]
 pub(crate) struct StreamReplica {
@@ -73,6 +77,8 @@ pub(crate) struct StreamReplica {
     new_until: Time,
     /// The stream had several peers before this server started, so some log should have entries.
     expects_history: bool,
+    /// The peer that was removed before this new replica got an entry from it.
+    lost_source: Option<PeerId>,
 }
 
 impl StreamReplica {
@@ -241,6 +247,7 @@ impl StreamReplica {
                 // Somebody must answer direct gets if it steps down at once.
                 self.new_until = Time::ZERO;
                 self.report_if_emptied(cx);
+                self.skip_consumed(cx);
                 self.start_leading(term, cx);
                 cx.out.subscribe(system, self.id.client(), &self.sync, None, Target::Cluster);
                 let text = format!("JetStream cluster new stream leader for {}", self.label());
@@ -268,6 +275,38 @@ impl StreamReplica {
         }
     }
 
+    /// Records that the peer which was to fill this new replica is removed.
+    pub(crate) fn record_lost_source(&mut self, source: PeerId, cx: &mut ClusterContext<'_>) {
+        self.lost_source = Some(source);
+        if let Some(stream) = cx.engine.replica(self.stream) {
+            stream.set_emptied(cx.now);
+        }
+    }
+
+    /// Has a stream that starts empty without its source go on after its consumers. Their state may
+    /// have arrived, and they would pass over as many new messages. A mirror refills instead.
+    fn skip_consumed(&mut self, cx: &mut ClusterContext<'_>) {
+        let has_new_log = |raft: &Raft| raft.is_of_current_term(Index(1));
+        if self.lost_source.is_none()
+            || !cx.groups.raft(self.id).is_some_and(has_new_log)
+            || !cx.engine.can_apply(self.stream)
+        {
+            return;
+        }
+        let Some(entry) = cx.engine.entry(self.stream) else { return };
+        let consumed = entry.consumers().furthest_position().get().min(MAX_SKIPPED);
+        let Some(stream) = cx.engine.replica(self.stream) else { return };
+        if stream.config().mirror.is_some() {
+            return;
+        }
+
+        let skipped = stream.fill_gap(1, consumed, cx.now);
+        cx.with_stream(self.stream, StreamEntry::end_applying);
+        if let Err(error) = skipped {
+            self.store_failed(&error, cx);
+        }
+    }
+
     /// Reports a stream that has lost all its replicas. Only then is an old stream's leader elected
     /// with an empty log and an unused store. A stream in memory is expected to start empty.
     fn report_if_emptied(&self, cx: &mut ClusterContext<'_>) {
@@ -277,12 +316,15 @@ impl StreamReplica {
             config.storage == StorageType::File
                 && stream.last_sequence().get() < config.first_seq.max(1)
         };
-        if self.expects_history
+        if (self.expects_history || self.lost_source.is_some())
             && cx.groups.raft(self.id).is_some_and(has_new_log)
             && cx.engine.stream(self.stream).is_some_and(has_new_files)
         {
             let servers = cx.nodes.names(cx.groups.peers(self.id));
-            let cause = format!("Its files were missing on {servers}.");
+            let cause = match self.lost_source {
+                Some(source) => format!("Its messages were only on {}.", cx.nodes.names(&[source])),
+                None => format!("Its files were missing on {servers}."),
+            };
             let text = format!("JetStream stream {} starts empty. {cause}", self.label());
             cx.out.log(Level::Warn, &text);
             emptied::record(self.stream, cause, cx);
@@ -399,8 +441,12 @@ impl StreamReplica {
         })
     }
 
-    /// Tells a stream replica whether it is consistent, is current, and knows all its consumers.
+    /// Tells a stream replica whether it is consistent, is current, and knows all its consumers,
+    /// and its group whether it could lead.
     pub(super) fn update_status(&mut self, cx: &mut ClusterContext<'_>) {
+        let has_failed = self.failure.is_some() || self.progress.retried.is_some();
+        cx.groups.set_unfit(self.id, has_failed || self.is_catching_up());
+
         let is_up_to_date = self.is_up_to_date(cx);
         let Some(stream) = cx.engine.stream(self.stream) else { return };
 
@@ -609,6 +655,8 @@ mod tests {
     use super::*;
     use crate::shard::tests::test_cluster::TestCluster;
     use jetstream::store::deletes::ReplicatedState;
+    use jetstream::store::error::StoreError;
+    use serde_json::json;
 
     #[test]
     fn only_a_leader_serves_catch_ups_and_only_a_whole_store_serves_repairs() {
@@ -628,6 +676,7 @@ mod tests {
             read_failure: None,
             new_until: Time::ZERO,
             expects_history: false,
+            lost_source: None,
         };
         let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));
         assert_eq!(serves(&replica), (false, false));
@@ -639,10 +688,62 @@ mod tests {
         assert!(!replica.is_at_rest() && !replica.serves("other", "G"));
     }
 
+    /// Streams that the first server leads, and whose replicas on the third have failed and so
+    /// left an entry unapplied.
+    fn with_failed_followers(names: &[&str]) -> TestCluster {
+        let mut cluster = TestCluster::new(3);
+        // The balancing of the start ends.
+        cluster.seconds(70);
+        for name in names {
+            cluster.add_stream(json!({ "name": name }));
+            cluster.seconds(1);
+            cluster.hand_over(name, 0);
+        }
+        for name in names {
+            let id = cluster.group_id(2, name).expect("a group");
+            cluster.inside(2, name, |state, cx| {
+                let replica = state.assets.replicas_mut().stream_mut(id).expect("a replica");
+                replica.store_failed(&StoreError::Io("bad sector".to_owned()), cx);
+            });
+            assert_eq!(cluster.send(name, "", "0")["seq"], 1);
+        }
+        cluster.seconds(2);
+        cluster
+    }
+
+    /// It neither campaigned nor declined, so the others waited for their election timeouts.
+    #[test]
+    fn a_failed_replica_declines_the_leadership() {
+        let mut cluster = with_failed_followers(&["S"]);
+        let request = json!({ "placement": { "preferred": "s2" } }).to_string();
+        cluster.publish(0, "$JS.API.STREAM.LEADER.STEPDOWN.S", "nobody", "", &request);
+        cluster.seconds(2);
+        assert_eq!(cluster.elected("S"), Some(1), "{}", cluster.log());
+    }
+
+    /// Its logs were current and it led nothing, so every leader chose it.
+    #[test]
+    fn no_leader_is_spread_onto_a_server_with_failed_replicas() {
+        let names = ["K0", "K1", "K2", "K3", "K4", "K5"];
+        let mut cluster = with_failed_followers(&names);
+        for name in &names[3..] {
+            cluster.hand_over(name, 1);
+        }
+        let terms = |cluster: &TestCluster| {
+            names.map(|name| cluster.raft_of(0, name).expect("a member").hard_state().term)
+        };
+        let before = terms(&cluster);
+        for name in names {
+            cluster.inside(0, name, |state, cx| state.leadership.balance_soon(cx.time));
+        }
+        cluster.seconds(20);
+        assert_eq!(terms(&cluster), before, "{}", cluster.log());
+    }
+
     /// Consumers are checked between the retry and its failure, so their leaders stayed for 10 s.
     #[test]
     fn a_replica_has_not_recovered_before_its_retry_has_succeeded() {
-        let mut cluster = TestCluster::with_stream(serde_json::json!({}));
+        let mut cluster = TestCluster::with_stream(json!({}));
         cluster.seconds(1);
         let server = cluster.follower("S");
         let id = cluster.group_id(server, "S").expect("a group");

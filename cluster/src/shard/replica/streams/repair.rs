@@ -6,14 +6,20 @@
 //!
 //! The replica asks its peers in turn: the leader on the sync subject, which a Go server
 //! understands too, and the others on `$JSC.REPAIR.<peer id>`. So replicas with damage in different
-//! places repair each other without a leader. The replica gives a message up only when every peer
-//! has reported it lost too.
+//! places repair each other without a leader.
 //!
-//! Invariant: a sequence counts as unrecoverable only after every other member has reported it
-//! lost.
+//! A peer that is behind may in turn wait for this replica, which does not lead while it is
+//! damaged. So that peer says which messages it cannot supply however far it applies its log. If it
+//! catches up and nobody leads, it goes on from this replica's store, and can then supply the rest.
+//!
+//! Invariant: a sequence counts as unrecoverable only when every other member or assigned peer, if
+//! there is any, has lost it too or has yet to fetch it.
 
 use super::StreamReplica;
+use super::catchup::SyncRequest;
 use crate::entries::stream::StreamOp;
+use crate::meta::group::peer_of;
+use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use bytes::Bytes;
@@ -31,6 +37,11 @@ const SPAN: u64 = 4_096;
 /// The first byte of a message by which a peer says that it has lost a sequence too; no log has
 /// this operation.
 const ALSO_LOST: u8 = 0xff;
+/// The first byte of a message with the first and the last sequence that a peer has yet to fetch.
+/// They are neither in its store nor in its log. Version 0.1 ignores it.
+const UNFETCHED: u8 = 0xfe;
+/// How long [`UNFETCHED`] counts: enough to ask all peers. The sender may fetch from another one.
+const UNFETCHED_FOR: Time = Time::from_secs(10);
 
 /// Counters of repairs and the scrub since the server started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,8 +82,71 @@ pub(crate) struct Repair {
     pub peer: Option<PeerId>,
     /// The peers that have lost a sequence too.
     also_lost: BTreeMap<StreamSequence, BTreeSet<PeerId>>,
+    /// What the peers that catch up have yet to fetch.
+    unfetched: UnfetchedByPeer,
     pub restored: u64,
     unrecoverable: u64,
+}
+
+/// A peer's last [`UNFETCHED`].
+pub(super) struct Unfetched {
+    first: u64,
+    last: u64,
+    expires: Time,
+}
+
+impl Unfetched {
+    fn encode(first: u64, last: u64) -> Bytes {
+        [&[UNFETCHED][..], &first.to_le_bytes(), &last.to_le_bytes()].concat().into()
+    }
+
+    pub(super) fn decode(payload: &[u8], now: Time) -> Option<Unfetched> {
+        let [UNFETCHED, range @ ..] = payload else { return None };
+        let (first, last) = range.split_first_chunk::<8>()?;
+        Some(Unfetched {
+            first: u64::from_le_bytes(*first),
+            last: u64::from_le_bytes(last.try_into().ok()?),
+            expires: now + UNFETCHED_FOR,
+        })
+    }
+}
+
+/// What each peer has last said that it has yet to fetch.
+#[derive(Default)]
+pub(super) struct UnfetchedByPeer(BTreeMap<PeerId, Unfetched>);
+
+impl UnfetchedByPeer {
+    pub(super) fn insert(&mut self, peer: PeerId, unfetched: Unfetched) {
+        self.0.insert(peer, unfetched);
+    }
+
+    /// Drops the reply of a peer that is asked again: it is silent while it stores what it has
+    /// fetched.
+    pub(super) fn forget(&mut self, peer: Option<PeerId>) {
+        self.0.retain(|other, _| Some(*other) != peer);
+    }
+
+    pub(super) fn expire(&mut self, now: Time) {
+        self.0.retain(|_, it| now < it.expires);
+    }
+
+    /// Whether all `peers` have yet to fetch all sequences from `first` to `last`.
+    pub(super) fn covers(&self, peers: &[PeerId], first: u64, last: u64) -> bool {
+        self.common_to(peers).is_some_and(|(from, to)| from <= first && last <= to)
+    }
+
+    /// The first and the last sequence that all `peers` have yet to fetch: without peers, any.
+    fn common_to(&self, peers: &[PeerId]) -> Option<(u64, u64)> {
+        peers.iter().try_fold((0_u64, u64::MAX), |(first, last), peer| {
+            self.0.get(peer).map(|it| (first.max(it.first), last.min(it.last)))
+        })
+    }
+}
+
+/// The peer whose turn comes after that of `last`, in the order of their ids.
+pub(super) fn next_peer(peers: &[PeerId], last: Option<PeerId>) -> Option<PeerId> {
+    let peers = || peers.iter().copied();
+    peers().filter(|peer| Some(*peer) > last).min().or(peers().min())
 }
 
 /// The subject on which a follower receives repair requests.
@@ -98,17 +172,39 @@ pub(crate) fn wanted(
 }
 
 impl Repair {
-    /// Decodes what the peer has sent. `peers` is the number of other replicas.
-    pub(crate) fn read(&mut self, stream: &mut Stream, sent: &[Bytes], peers: usize) -> Repairs {
+    /// Records who gets the next request.
+    pub(super) fn ask(&mut self, peer: Option<PeerId>) {
+        self.peer = peer;
+        self.unfetched.forget(peer);
+    }
+
+    /// Decodes what the peer has sent, and gives up what none of the `others` can supply, if they
+    /// are known. For `is_up_to_date` see [`wanted`].
+    pub(crate) fn read(
+        &mut self,
+        stream: &mut Stream,
+        sent: &[Bytes],
+        others: Option<&[PeerId]>,
+        is_up_to_date: bool,
+        now: Time,
+    ) -> Repairs {
+        let sender = self.peer;
+        self.unfetched.expire(now);
+
         let mut messages = Vec::new();
         let mut gone = Vec::new();
         for payload in sent {
+            if let Some((peer, unfetched)) = sender.zip(Unfetched::decode(payload, now)) {
+                self.unfetched.insert(peer, unfetched);
+                continue;
+            }
             if let [ALSO_LOST, sequence @ ..] = &**payload
                 && let Ok(sequence) = sequence.try_into().map(u64::from_le_bytes)
             {
-                let lacking = self.also_lost.entry(sequence.into()).or_default();
-                lacking.extend(self.peer);
-                if lacking.len() >= peers && stream.is_lost(sequence.into()) {
+                self.also_lost.entry(sequence.into()).or_default().extend(sender);
+                if others.is_some_and(|all| all.iter().all(|peer| self.lacks(*peer, sequence)))
+                    && stream.is_lost(sequence.into())
+                {
                     self.unrecoverable += 1;
                     gone.push((sequence, 1));
                 }
@@ -124,11 +220,89 @@ impl Repair {
                 _ => {}
             }
         }
-        Repairs { messages, gone, positions: None }
+
+        let mut repairs = Repairs { messages, gone, positions: None };
+        if repairs.is_empty()
+            && let Some((first, last)) = others.and_then(|all| self.unfetched.common_to(all))
+        {
+            let last = if is_up_to_date { last } else { last.min(stream.position().get()) };
+            let lost = stream.store().lost_between(first, last);
+            self.unrecoverable += lost.len() as u64;
+            if let Some((lowest, highest)) = lost.first().zip(lost.last()) {
+                repairs.gone.push((*lowest, (highest - lowest).saturating_add(1)));
+            }
+        }
+        repairs
+    }
+
+    /// Whether a peer has said that it cannot supply a message.
+    fn lacks(&self, peer: PeerId, sequence: u64) -> bool {
+        self.also_lost.get(&StreamSequence::new(sequence)).is_some_and(|it| it.contains(&peer))
+            || self.unfetched.covers(&[peer], sequence, sequence)
     }
 }
 
 impl StreamReplica {
+    /// The peers that may have what this replica has lost; `None` without a repair or an open log.
+    pub(super) fn repair_peers(&self, cx: &ClusterContext<'_>) -> Option<Vec<PeerId>> {
+        if !self.progress.catch_up.as_ref()?.is_repair() {
+            return None;
+        }
+        self.other_peers(cx)
+    }
+
+    /// The other servers that may have messages of the stream; `None` without an open log.
+    pub(super) fn other_peers(&self, cx: &ClusterContext<'_>) -> Option<Vec<PeerId>> {
+        let raft = cx.groups.raft(self.id)?;
+        let group = &cx.meta.assignments().stream(&self.account, &self.name)?.assignment.group;
+
+        // Only a leader takes these out of the members, and there may be none before the repair.
+        let is_removed = |peer: &PeerId| {
+            !group.has(*peer) && group.desired.iter().any(|it| it.removed.contains(peer))
+        };
+        // A peer has its copy before it becomes a member, and until it leaves the assignment. And
+        // this log may not name all members.
+        let mut peers = raft.members().peers.clone();
+        peers.extend_from_slice(&group.peers);
+        peers.retain(|peer| *peer != cx.own && !is_removed(peer));
+        Some(peers)
+    }
+
+    /// Replies to a direct request that this replica is too far behind to serve, if it waits for a
+    /// peer itself.
+    pub(in crate::shard::replica) fn decline(
+        &mut self,
+        request: &SyncRequest,
+        inbox: &[u8],
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if !request.is_repair() && !self.is_unserved(cx) {
+            return;
+        }
+        let Some(catch_up) = &mut self.progress.catch_up else { return };
+        // The wanted messages may be among those that it is about to store.
+        if catch_up.has_entries() || !cx.engine.can_apply(self.stream) {
+            return;
+        }
+        let Some(stream) = cx.engine.replica(self.stream) else { return };
+
+        let mut replies: Vec<Bytes> = if catch_up.is_repair() {
+            let last = request.last_seq.min(request.first_seq.saturating_add(SPAN - 1));
+            let last = last.min(stream.position().get());
+            let lost = stream.store().lost_between(request.first_seq, last);
+            lost.into_iter().map(StreamSequence::new).map(also_lost).collect()
+        } else {
+            if request.is_repair() {
+                catch_up.damaged_peer = peer_of(&request.peer);
+            }
+            vec![Unfetched::encode(stream.last_sequence().next().get(), catch_up.last.get())]
+        };
+        replies.push(Bytes::new());
+        for reply in replies {
+            cx.out.send(&cx.settings.system_account, ClientId::API, Outgoing::plain(inbox, &reply));
+        }
+    }
+
     /// Starts the repair of a replica that has lost messages.
     pub(super) fn repair_if_damaged(&mut self, cx: &mut ClusterContext<'_>) {
         let progress = &self.progress;
@@ -169,6 +343,10 @@ impl StreamReplica {
             cx.out.log(Level::Error, &text);
             let cause = format!("Messages that are damaged on all replicas: {unrecoverable}.");
             cx.record_damage(self.stream, Kind::MessagesLost, cause);
+            if cx.groups.raft(self.id).is_some_and(|raft| raft.leader().is_none()) {
+                // No other member is complete, so none has taken over.
+                cx.with_raft(self.id, |raft, time, _| raft.campaign(time));
+            }
         }
 
         cx.work.repairs.restored += restored;
@@ -233,9 +411,14 @@ impl StreamReplica {
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::tests::repair::{at_rest, counts, damage, payloads};
+    use super::{Repair, Unfetched};
+    use crate::meta::nodes::peer_id;
+    use crate::raft::Time;
+    use crate::shard::Settings;
+    use crate::shard::tests::membership::dismiss;
+    use crate::shard::tests::repair::{at_rest, counts, damage, payloads, put_to_rest};
     use crate::shard::tests::script::error_code;
-    use crate::shard::tests::test_cluster::TestCluster;
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
     use jetstream::disk::Disk;
     use serde_json::json;
     use std::path::Path;
@@ -287,6 +470,168 @@ mod tests {
         );
         assert!(cluster.log().contains("has lost 1 messages on all its replicas"));
         assert!((0..3).any(|server| cluster.findings(server) == [super::Kind::MessagesLost]));
+    }
+
+    /// Has the leader read the message `number`, and so find its damage.
+    fn read(cluster: &mut TestCluster, number: usize) {
+        let body = json!({ "seq": number + 1 }).to_string();
+        cluster.publish(0, "$JS.API.STREAM.MSG.GET.S", "nobody", "", &body);
+        cluster.seconds(2);
+    }
+
+    /// Asserts that the stream takes messages, and that all its replicas lack just the `lost` one.
+    fn assert_goes_on_without(cluster: &mut TestCluster, lost: usize, case: &str) {
+        cluster.converge();
+        let mut expected = payloads();
+        expected.remove(lost);
+        assert_eq!(cluster.content("S"), expected, "{case}");
+        assert_eq!(cluster.send("s.a", "", "next")["seq"], 21, "{case}");
+        assert!(cluster.log().contains("has lost 1 messages on all its replicas"), "{case}");
+    }
+
+    /// The replica waited for a repair from its new peers, and they for a catch-up from it.
+    #[test]
+    fn a_damaged_single_replica_scales_up_and_moves() {
+        for change in ["scale", "move", "STREAM.PEER.EVACUATE", "SERVER.EVACUATE"] {
+            for (lost, is_known) in [(0, true), (7, true), (7, false), (19, false)] {
+                let case = format!("{change}, message {lost}, known: {is_known}");
+                let mut cluster = at_rest(json!({ "num_replicas": 1 }));
+                let host = cluster.peers("S")[0];
+                damage(&cluster, host, lost);
+                if is_known {
+                    read(&mut cluster, lost);
+                }
+
+                match change {
+                    "scale" => cluster.begin_edit(json!({ "num_replicas": 3 })),
+                    "move" => {
+                        let tag = format!("s{}", (host + 1) % 3);
+                        cluster.begin_edit(json!({ "placement": { "tags": [tag] } }));
+                    }
+                    call => assert_eq!(error_code(&dismiss(&mut cluster, call, host)), 0),
+                }
+                cluster.seconds(5);
+                assert_goes_on_without(&mut cluster, lost, &case);
+                assert_eq!(cluster.peers("S").contains(&host), change == "scale", "{case}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_change_of_peers_that_meets_damage_can_be_taken_back_or_interrupted() {
+        for (moves, then) in [(true, "cancel"), (false, "update"), (true, "kill"), (false, "kill")]
+        {
+            let mut cluster = at_rest(json!({ "num_replicas": 1 }));
+            let host = cluster.peers("S")[0];
+            damage(&cluster, host, 7);
+            let elsewhere = json!({ "placement": { "tags": [format!("s{}", (host + 1) % 3)] } });
+            cluster.begin_edit(if moves { elsewhere } else { json!({ "num_replicas": 3 }) });
+            cluster.wait_until("the repair", |it| it.log().contains("is damaged on this server"));
+
+            match then {
+                "cancel" => cluster.publish(host, "$JS.API.STREAM.CANCEL_MOVE.S", "nobody", "", ""),
+                "update" => cluster.begin_edit(json!({ "num_replicas": 1 })),
+                _ => cluster.restart_all(false),
+            }
+            cluster.converge();
+            let mut expected = payloads();
+            expected.remove(7);
+            assert_eq!(cluster.content("S"), expected, "{then}, moves: {moves}");
+            assert_eq!(cluster.send("s.a", "", "next")["seq"], 21, "{then}, moves: {moves}");
+        }
+    }
+
+    /// At the end of a move or a scale-down, the last member took itself for the only copy.
+    #[test]
+    fn a_peer_that_is_assigned_but_no_member_supplies_a_message() {
+        let mut cluster = at_rest(json!({ "num_replicas": 2 }));
+        let leader = cluster.leading("S");
+        let other = cluster.peers("S").into_iter().find(|it| *it != leader).expect("a follower");
+        let other = peer_id(&format!("s{other}"));
+        let id = cluster.group_id(leader, "S").expect("a group");
+        cluster.drop_messages("ASSIGNMENT.RECONCILE", None);
+        let removed = cluster.inside(leader, "S", |_, cx| {
+            cx.with_raft(id, |raft, now, effects| raft.remove_peer(other, now, effects))
+        });
+        assert_eq!(removed, Some(Ok(())));
+        cluster.seconds(1);
+
+        damage(&cluster, leader, 7);
+        read(&mut cluster, 7);
+        cluster.seconds(5);
+        assert_eq!(counts(&mut cluster)[leader], (1, 0), "{}", cluster.log());
+    }
+
+    #[test]
+    fn what_a_peer_had_yet_to_fetch_counts_only_until_it_is_asked_again() {
+        let [fetching, other] = ["a", "b"].map(peer_id);
+        let mut repair = Repair::default();
+        repair.unfetched.insert(fetching, Unfetched { first: 1, last: 9, expires: Time::MAX });
+        repair.ask(Some(other));
+        assert!(repair.lacks(fetching, 5));
+        repair.ask(Some(fetching));
+        assert!(!repair.lacks(fetching, 5));
+    }
+
+    #[test]
+    fn a_damaged_single_replica_scales_up_to_go_servers() {
+        let profile = |n: usize| Profile { is_like_go: n > 0, ..Profile::default() };
+        let mut cluster = TestCluster::of((0..3).map(profile).collect(), Settings::default(), 0);
+        cluster.add_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s0"] } }));
+        put_to_rest(&mut cluster);
+        damage(&cluster, 0, 7);
+        cluster.begin_edit(json!({ "num_replicas": 3, "placement": null }));
+        assert_goes_on_without(&mut cluster, 7, "");
+    }
+
+    #[test]
+    fn a_stream_gets_a_new_peer_although_all_its_replicas_have_lost_a_message() {
+        let mut cluster = at_rest(json!({ "num_replicas": 2 }));
+        cluster.discard_log(Some("S"));
+        cluster.seconds(130);
+        for server in cluster.peers("S") {
+            damage(&cluster, server, 7);
+        }
+        cluster.begin_edit(json!({ "num_replicas": 3 }));
+        assert_goes_on_without(&mut cluster, 7, "");
+    }
+
+    #[test]
+    fn a_message_in_the_log_of_a_peer_that_catches_up_is_not_given_up() {
+        let mut cluster = at_rest(json!({ "num_replicas": 1 }));
+        let host = cluster.peers("S")[0];
+        cluster.mute(&["$JSC.SYNC."]);
+        cluster.begin_edit(json!({ "num_replicas": 2 }));
+        cluster.seconds(5);
+        assert_eq!(cluster.send("s.a", "", "payload 20")["seq"], 21);
+        cluster.seconds(130);
+        damage(&cluster, host, 20);
+        read(&mut cluster, 20);
+
+        cluster.mute(&[]);
+        cluster.converge();
+        assert_eq!(cluster.content("S").len(), 21);
+        assert_eq!(counts(&mut cluster)[host], (1, 0), "{}", cluster.log());
+    }
+
+    #[test]
+    fn a_peer_that_catches_up_does_not_speak_for_one_that_is_down() {
+        let mut cluster = at_rest(json!({}));
+        cluster.hand_over("S", 0);
+        cluster.discard_log(Some("S"));
+        cluster.mute(&["$JSC.SYNC."]);
+        cluster.wipe(1);
+        cluster.start(1);
+        cluster.seconds(130);
+        cluster.stop(2);
+        damage(&cluster, 0, 7);
+        cluster.mute(&[]);
+        cluster.seconds(30);
+
+        cluster.start(2);
+        cluster.converge();
+        assert_eq!(cluster.content("S"), payloads());
+        assert_eq!(counts(&mut cluster)[0], (1, 0), "{}", cluster.log());
     }
 
     #[test]

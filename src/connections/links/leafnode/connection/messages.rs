@@ -1,6 +1,7 @@
 //! Subscriptions and messages received from a leafnode peer.
 
 use super::*;
+use crate::connections::in_turn;
 use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::{OwnedMessage, reaches_consumer_leader};
 use crate::core::internal::{Outgoing, Publisher};
@@ -67,8 +68,11 @@ impl Leaf {
 
         let mut publisher = Publisher::new(self.link_state.server.core().clone());
         let from = Origin { kind: Kind::JetStream, ..Origin::client(0, true) };
-        for pull in pulls {
+        for (pull, inbox) in pulls {
             Unserved::interrupted_pull(pull).forward(Duration::ZERO, |it| {
+                if let Some(inbox) = &inbox {
+                    return publisher.send_status(account, inbox, it.to, it.header);
+                }
                 let status = Outgoing { subject: it.to, header: it.header, ..Outgoing::default() };
                 publisher.publish_in(account, &from, &status);
             });
@@ -242,6 +246,11 @@ impl LinkInput for Leaf {
             return self.shared.limited_warn(text, format_args!("{text}"));
         }
 
+        let to = routed_reply(message.routed_by()).map_or(message.routed_by(), |way| way.subject);
+        if to == callout::SUBJECT.as_bytes() && !self.may_request_callouts(account) {
+            return self.drop_forbidden(to);
+        }
+
         // Whoever answers publishes on the reply subject with its own rights. The deliveries of the
         // peer's own consumers need no permission for theirs.
         if self.permissions.is_some()
@@ -254,8 +263,9 @@ impl LinkInput for Leaf {
             return self.shared.limited_warn(text, format_args!("{text} {quoted}"));
         }
 
-        let check =
-            |of: &Permissions| requests::check_request(of, established.checks_reads, &message);
+        let check = |of: &Permissions| {
+            in_turn(io, || requests::check_request(of, established.checks_reads, &message))
+        };
         let confined = match self.permissions.as_deref().map_or(Ok(None), check) {
             Ok(confined) => confined,
             Err(refusal) => {
