@@ -315,7 +315,7 @@ pub(crate) struct ApiResponse {
     error: Option<ApiError>,
     /// For a publish: the stream sequence of the message.
     pub seq: Option<u64>,
-    /// For a publish: the domain of the stream.
+    /// For a publish or a stream info: the domain of the stream.
     pub domain: Option<String>,
     /// The message that was asked for.
     pub message: Option<StoredMessage>,

@@ -200,7 +200,9 @@ impl ConsumerSettings {
     }
 
     /// Returns the consumers of a shared subscription. Their names are the same on every server and
-    /// for every session. A sweep lets them expire when the group has no members.
+    /// for every session, and lack the domain.
+    ///
+    /// A sweep lets them expire when the group has no members.
     pub fn shared(&self, group: &str, filter: &str) -> Vec<ConsumerConfig> {
         let above = level_above(filter).map(|(_, subject)| subject);
         let make = |subject: &str| {

@@ -382,3 +382,18 @@ fn qos_2_crosses_to_the_domain_that_stores_the_sessions() {
         assert_eq!(reader.receive().brief(), ("t", "x", 2));
     }
 }
+
+/// They had one deliver subject and the same ack subjects.
+#[test]
+fn equally_named_groups_of_two_domains_have_different_consumers() {
+    let hub = hub("", HUB);
+    let edge = edge(&hub, "", "", "jetstream { domain: edge, store_dir: store }");
+    let [of_hub, of_edge] = [(&hub.0, "first"), (&edge, "second")].map(|(server, id)| {
+        let mut member = Device::connect(server, &Hello::v5(id, &[]));
+        assert_eq!(member.subscribe(&[("$share/workers/jobs", 1)]), [1]);
+        member.leave();
+        let jsz = server.monitor("/jsz?consumers=true").to_string();
+        jsz.split('"').find(|it| it.starts_with("share_")).expect("a consumer").to_owned()
+    });
+    assert_ne!(of_hub, of_edge);
+}

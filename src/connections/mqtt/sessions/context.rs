@@ -37,6 +37,8 @@ pub(super) enum Purpose {
     Barrier,
     /// Looking up a consumer of the record, by its index among the needed ones.
     Verify(usize),
+    /// A lookup for the name of a shared subscription's consumer.
+    GroupName(usize),
     /// Creating a consumer, by its index among the needed ones.
     Create(usize),
     /// Looking up the last retained message that a filter matches.

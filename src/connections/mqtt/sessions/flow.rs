@@ -6,6 +6,7 @@
 
 use super::budget::ConsumerBudget;
 use super::context::{Purpose, SessionContext};
+use super::groups::GroupNames;
 use super::retained::RetainedMessages;
 use super::{
     ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, FlowStep, Granted, Hosting,
@@ -87,6 +88,7 @@ pub(super) struct Flow {
     retaining: RetainedMessages,
     ids: StoredIds,
     floors: AckFloors,
+    groups: GroupNames,
 }
 
 /// The sids and subjects of a filter: it may have a second one for the level above.
@@ -144,6 +146,7 @@ impl Flow {
             retaining: RetainedMessages::default(),
             ids: StoredIds::default(),
             floors: AckFloors::new(),
+            groups: GroupNames::default(),
         }
     }
 
@@ -178,6 +181,7 @@ impl Flow {
         self.record = None;
         self.sequence = 0;
         self.present = false;
+        self.groups = GroupNames::default();
     }
 
     /// Whether the loaded record shows that a client on another server has taken the session.
@@ -248,6 +252,14 @@ impl Flow {
                     self.floors.insert(consumer, floor);
                 }
             }
+            Purpose::GroupName(at) => match self.groups.replied(at, response) {
+                Ok(requests) => {
+                    for (at, request) in requests {
+                        self.ask(context, Purpose::GroupName(at), request);
+                    }
+                }
+                Err(failure) => self.fail(format!("looking up a shared subscription: {failure}")),
+            },
             Purpose::Barrier => {}
             Purpose::Remove => {
                 if let Err(failure) = response
@@ -347,6 +359,9 @@ impl Flow {
             self.stage = JobPhase::Loaded;
             self.ask(context, Purpose::Load, api::load_session(self.hash, &domain));
             FlowStep::Continue
+        } else if let Some(request) = self.look_up_groups(context) {
+            self.ask(context, Purpose::GroupName(0), request);
+            FlowStep::Continue
         } else {
             match &self.job.work {
                 Task::Connect(connect) => self.connect(&connect.clone(), session, context),
@@ -375,6 +390,29 @@ impl Flow {
             && self.stage != JobPhase::Retaining
             && matches!(step, FlowStep::Continue);
         step
+    }
+
+    /// Begins to find the consumers of the job's shared subscriptions, if that is due.
+    fn look_up_groups(&mut self, context: &SessionContext) -> Option<api::Request> {
+        if self.stage != JobPhase::Loaded
+            || self.groups.has_begun()
+            || context.settings.session_domain.is_empty()
+        {
+            return None;
+        }
+        let record = self.record.as_ref()?;
+        let settings = context.settings.consumers;
+        let consumers = match &self.job.work {
+            Task::Connect(connect) if !resumes(connect, record, context.now) => return None,
+            Task::Connect(_) | Task::Restore { .. } => shared_consumers(record, settings),
+            Task::Subscribe(subscribe) => {
+                let stored = subscribe.filters.iter().filter(|it| it.qos > 0);
+                let shared = stored.filter_map(|it| Some((it.group.as_ref()?, &it.filter)));
+                shared.flat_map(|(group, filter)| settings.shared(group, filter)).collect()
+            }
+            _ => return None,
+        };
+        self.groups.begin(consumers)
     }
 
     /// Takes the first step. Returns `None` if the job continues at once, with or without loading
@@ -506,7 +544,8 @@ impl Flow {
         let mut record = match self.record.take() {
             Some(record) if resumes(connect, &record, context.now) => {
                 self.present = true;
-                let shared = shared_consumers(&record, context.settings.consumers);
+                let shared =
+                    self.groups.rename(shared_consumers(&record, context.settings.consumers));
                 let messages = record.cons.values().chain(&shared).map(|it| (it, MESSAGES));
                 let releases = record.pubrel.iter().map(|it| (it, RELEASES));
                 for (consumer, stream) in messages.chain(releases) {
@@ -603,7 +642,7 @@ impl Flow {
                 group: Some(group.to_owned()),
                 qos,
                 options: options.copied().unwrap_or_default(),
-                consumers: consumers.iter().map(Consumer::of).collect(),
+                consumers: self.groups.rename(consumers).iter().map(Consumer::of).collect(),
             }
         });
 
@@ -766,7 +805,7 @@ impl Flow {
             if let Some(group) = &wanted.group {
                 if wanted.qos > 0 {
                     let is_counted = record.mqtt5.shared.get(&key).is_some_and(|qos| *qos > 0);
-                    let configs = settings.shared(group, &wanted.filter);
+                    let configs = self.groups.rename(settings.shared(group, &wanted.filter));
                     // All members must ask for the same configuration, so it is never reduced.
                     let admit = |_| budget.admit(settings.max_ack_pending).map(drop);
                     if !is_counted && let Err(text) = configs.iter().try_for_each(admit) {
@@ -1076,8 +1115,11 @@ impl Flow {
             lost.extend(own.map(|config| (config, MESSAGES, *qos < 2)));
         }
         lost.extend(record.pubrel.iter().map(|config| (config, RELEASES, true)));
-        let shared = shared_consumers(&record, context.settings.consumers);
-        lost.extend(shared.iter().map(|config| (config, MESSAGES, false)));
+        let shared = self.groups.rename(shared_consumers(&record, context.settings.consumers));
+        // After a failed lookup, the next member that connects restores them.
+        if self.failure.is_none() {
+            lost.extend(shared.iter().map(|config| (config, MESSAGES, false)));
+        }
 
         lost.retain(|(config, ..)| config.mem_storage);
         for (config, stream, takes_backlog) in lost {

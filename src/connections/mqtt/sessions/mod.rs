@@ -16,6 +16,7 @@
 mod budget;
 mod context;
 mod flow;
+mod groups;
 mod migration;
 mod retained;
 mod streams;

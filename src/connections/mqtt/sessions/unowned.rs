@@ -4,6 +4,7 @@
 //! Invariant: a consumer is deleted only if nobody listens to it, and its session's record has
 //! lacked it in two sweeps in a row. A SUBSCRIBE creates it before it stores the record.
 
+use super::groups::plain_name;
 use super::{ApiResponse, Failure, IdHash, Settings};
 use crate::connections::mqtt::api::{self, Request, code};
 use crate::connections::mqtt::names::{MESSAGES, PREFIX, RELEASES};
@@ -24,7 +25,7 @@ const MAX_FAILURES: u8 = 8;
 /// What the records of all sessions have shown.
 #[derive(Default)]
 pub(super) struct Owners {
-    /// The consumers of shared subscriptions.
+    /// The plain names of shared subscriptions' consumers.
     pub shared: BTreeSet<String>,
     /// Some records are those of another domain, whose consumers look like ours.
     pub has_foreign: bool,
@@ -179,7 +180,9 @@ impl ConsumerSweep {
             return (!info.push_bound).then(|| api::delete_consumer(self.stream, name));
         }
 
-        let is_abandoned = !self.owners.shared.contains(name);
+        // Version 0.1.0 may have added the plain name to one with a domain, which sorts next.
+        let is_replaced = self.names.front().is_some_and(|next| plain_name(next) == name);
+        let is_abandoned = is_replaced || !self.owners.shared.contains(plain_name(name));
         let configured = settings.consumers.inactive_threshold;
         let wanted = if is_abandoned && configured == 0 { ABANDONED_THRESHOLD } else { configured };
         if config.inactive_threshold == wanted || (is_abandoned && self.owners.has_failed) {
