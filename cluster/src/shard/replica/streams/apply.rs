@@ -82,6 +82,8 @@ pub(super) struct Progress {
     pub digest: ReplicaDigest,
     /// When this server last began to lead.
     pub elected_at: Time,
+    /// The new leader serves no publisher until it has skipped what its consumers have passed.
+    pub must_skip: bool,
     /// When the meta leader was last known to have no newer configuration.
     pub confirmed_at: Option<Time>,
     /// The configuration has changed: under a Go leader, a snapshot is due.
@@ -215,6 +217,11 @@ impl StreamReplica {
         self.resume_step(cx);
         if self.progress.is_idle() {
             cx.groups.applied(self.id, cx.time, cx.out);
+            if self.progress.must_skip
+                && let Some(term) = self.leads
+            {
+                self.start_leading(term, cx);
+            }
             self.recover_from_loss(cx);
             self.compact_if_long(cx);
             self.update_status(cx);

@@ -247,7 +247,9 @@ impl StreamReplica {
                 // Somebody must answer direct gets if it steps down at once.
                 self.new_until = Time::ZERO;
                 self.report_if_emptied(cx);
-                self.skip_consumed(cx);
+                let has_new_log = |raft: &Raft| raft.is_of_current_term(Index(1));
+                self.progress.must_skip =
+                    self.lost_source.is_some() && cx.groups.raft(self.id).is_some_and(has_new_log);
                 self.start_leading(term, cx);
                 cx.out.subscribe(system, self.id.client(), &self.sync, None, Target::Cluster);
                 let text = format!("JetStream cluster new stream leader for {}", self.label());
@@ -286,13 +288,6 @@ impl StreamReplica {
     /// Has a stream that starts empty without its source go on after its consumers. Their state may
     /// have arrived, and they would pass over as many new messages. A mirror refills instead.
     fn skip_consumed(&mut self, cx: &mut ClusterContext<'_>) {
-        let has_new_log = |raft: &Raft| raft.is_of_current_term(Index(1));
-        if self.lost_source.is_none()
-            || !cx.groups.raft(self.id).is_some_and(has_new_log)
-            || !cx.engine.can_apply(self.stream)
-        {
-            return;
-        }
         let Some(entry) = cx.engine.entry(self.stream) else { return };
         let consumed = entry.consumers().furthest_position().get().min(MAX_SKIPPED);
         let Some(stream) = cx.engine.replica(self.stream) else { return };
@@ -335,6 +330,15 @@ impl StreamReplica {
     /// stream was unreplicated, or restored), a snapshot in the log tells the followers to fetch
     /// them.
     fn start_leading(&mut self, term: Term, cx: &mut ClusterContext<'_>) {
+        if self.progress.must_skip {
+            if !cx.engine.can_apply(self.stream) {
+                // `resume` comes back here when the store is free.
+                cx.work.stalled.insert(self.id);
+                return;
+            }
+            self.progress.must_skip = false;
+            self.skip_consumed(cx);
+        }
         if self.loss.is_open() {
             return self.recover_from_loss(cx);
         }
@@ -761,5 +765,29 @@ mod tests {
         for line in ["critical write error", "applies its log again"] {
             assert_eq!(cluster.log().matches(line).count(), 1, "{line}");
         }
+    }
+
+    /// It took publishes without the skip, and its consumers passed over them.
+    #[test]
+    fn a_leader_that_must_skip_waits_for_its_busy_store() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.seconds(1);
+        let server = cluster.elected("S").expect("a leader");
+        let id = cluster.group_id(server, "S").expect("a group");
+        cluster.inside(server, "S", |state, cx| {
+            let replica = state.assets.replicas_mut().stream_mut(id).expect("a replica");
+            let (stream, term) = (replica.stream, replica.leads.expect("a term"));
+            let limits = cx.engine.stream(stream).expect("a stream").limits_in_force();
+            replica.on_event(GroupEvent::Follows, cx);
+            cx.try_with_stream(stream, |it, cx| it.enforce_limits(limits, cx)).expect("a job");
+            assert!(!cx.engine.can_apply(stream));
+
+            replica.lost_source = Some(cx.own);
+            replica.on_event(GroupEvent::Leads(term), cx);
+            assert!(replica.progress.must_skip);
+            assert!(!cx.engine.stream(stream).expect("a stream").leads());
+        });
+        cluster.seconds(1);
+        assert_eq!(cluster.send("s.a", "", "0")["seq"], 1);
     }
 }
