@@ -33,3 +33,4 @@ mod status_page;
 mod store_tool;
 mod super_cluster;
 mod traffic;
+mod upgrades;
