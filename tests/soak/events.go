@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"strings"
 	"syscall"
 	"time"
 
@@ -32,6 +33,8 @@ var (
 	calm     = event{"calm", true, shortHold, func(*soak, *rig.Node) error { return nil }}
 	stepDown = event{"step-down", true, shortHold, (*soak).gatherLeaders}
 	comeBack = event{"return", true, shortHold, (*soak).restart}
+	// It does not count as planned, because clients may lose their own server.
+	replacement = event{"upgrade", false, shortHold, replace}
 )
 
 // Each scenario leaves the cluster whole, and has the name of its first event. A step-down comes before it, which
@@ -53,6 +56,20 @@ var scenarios = [][]event{
 
 func stop(signal syscall.Signal) func(*soak, *rig.Node) error {
 	return func(_ *soak, n *rig.Node) error { return n.Stop(signal) }
+}
+
+// replace restarts a server with the binary of --upgrade. It is killed if the events have kills.
+func replace(_ *soak, n *rig.Node) (err error) {
+	if strings.Contains(*events, "kill") {
+		err = n.Kill()
+	} else {
+		err = n.Stop(syscall.SIGTERM)
+	}
+	n.Binary = *upgrade
+	if err = errors.Join(err, n.Start()); err != nil {
+		return err
+	}
+	return n.WaitUntilHealthy(rig.Readiness)
 }
 
 func scale(replicas int) func(*soak, *rig.Node) error {

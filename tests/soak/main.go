@@ -27,7 +27,7 @@ import (
 var (
 	binaries   = flag.String("servers", "", "the binaries of n0 to n3 and the leafnode, with commas; a shorter list repeats")
 	processors = flag.String("processors", "0", "how many processors each server sees, as a list like --servers; 0 is the real number")
-	upgrade    = flag.String("upgrade", "", "the binary with which a server returns after it has stopped")
+	upgrade    = flag.String("upgrade", "", "the binary with which a server returns after it has stopped; the others get it after the events")
 	urls       = flag.String("urls", "", "run only the workloads, against this cluster: nats://[user:password@]host:port, with commas")
 	directory  = flag.String("directory", "", "where the report and the servers' files go")
 	events     = flag.String("events", strings.Join(scenarioNames(), ","), "what happens, in this order; also step-down")
@@ -180,6 +180,22 @@ func (s *soak) run() error {
 			case <-time.After(time.Until(next)):
 			}
 			s.observe(calm, nil, 0)
+		}
+	}
+	if *upgrade != "" && interrupted.Err() == nil {
+		return s.finishUpgrade()
+	}
+	return nil
+}
+
+// finishUpgrade replaces the servers that no event has stopped, including that of the clients and the leafnode.
+func (s *soak) finishUpgrade() error {
+	for _, n := range s.cluster.Nodes {
+		if n.Binary == *upgrade {
+			continue
+		}
+		if err := s.replaceClients(s.observe(replacement, n, 0)); err != nil {
+			return err
 		}
 	}
 	return nil
