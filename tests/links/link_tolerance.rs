@@ -36,29 +36,36 @@ fn fields_of_later_versions_are_ignored_on_links_and_in_the_system_account() {
         request A/sys $SYS.REQ.SERVER.PING {%later} => statsz.active_servers=2"#);
 }
 
-/// A client may not use the reply subject of a delivery, so that of flow control stands for both.
+/// A client may not use such reply subjects, so a leafnode sends them.
 #[test]
 fn the_reply_subject_of_a_consumer_gets_a_prefix_only_for_a_gateway_that_takes_it() {
     run(r#"listen P
-        start A gateway=A:B/P {trace: true}
+        start A gateway=A:B/P hub accounts=SYS,X {trace: true}
         ours A
         accept g P {"gateway":"B","server_id":"G","gateway_nrp":true,"gateway_iom":true}
         g~ INFO
-        g> RS+ $G svc
+        g> RS+ X svc
         gateway i A {"server_id":"I"}
-        client a A
-        a: SUB $JS.FC.> 1~PUB svc $JS.FC.S.C.x 0~~
-        log A ->> [RMSG $G svc $JS.FC.S.C.x 0]"#);
-    run("start A gateway=A {trace: true}
-        start B gateway=B:A
+        leaf l A {"user":"x","pass":"p"}
+        client a A/x
+        a> SUB $JS.FC.> 1
+        a> SUB $JS.ACK.> 2
+        l: LMSG svc $JS.FC.S.C.x 0~~LMSG svc $JS.ACK.S.C.1.1.1.1.0 0~~
+        log A ->> [RMSG X svc $JS.FC.S.C.x 0]
+        log A ->> [RMSG X svc $JS.ACK.S.C.1.1.1.1.0 0]"#);
+    run(r#"start A gateway=A hub accounts=SYS,X {trace: true}
+        start B gateway=B:A accounts=SYS,X
         ours A,B
         gateways A,B=1/1
-        client s B
+        client s B/x
         s> SUB svc 1
         interest A svc 1
-        client a A
-        a: SUB $JS.FC.> 1~PUB svc $JS.FC.S.C.x 0~~
-        log A ->> [RMSG $G svc _GR_.");
+        leaf l A {"user":"x","pass":"p"}
+        client a A/x
+        a> SUB $JS.FC.> 1
+        a> SUB $JS.ACK.> 2
+        l: LMSG svc $JS.FC.S.C.x 0~~LMSG svc $JS.ACK.S.C.1.1.1.1.0 0~~
+        count A 2..2 ->> [RMSG X svc _GR_."#);
 }
 
 #[test]
