@@ -199,7 +199,7 @@ fn the_system_account_moves_a_single_replica_and_evacuates_a_server() {
     ] {
         assert_eq!(error_code(&system.api(call, json!({ "server": server }))), code, "{call}");
     }
-    system.api_ok("ACCOUNT.STREAM.MOVE.A.S", json!({ "server": name(first) }));
+    system.api_ok_once("ACCOUNT.STREAM.MOVE.A.S", json!({ "server": name(first) }));
     let second = cluster.settled_on("S", |peers| peers.len() == 1 && peers != [first])[0];
     take(&mut client, "c", 3);
 

@@ -251,6 +251,22 @@ impl Client {
         response
     }
 
+    /// The same for a call that must not take effect twice: a slow reply does not repeat it.
+    #[track_caller]
+    pub fn api_ok_once(&mut self, call: &str, body: Value) -> Value {
+        let (subject, body) = (self.api_subject(call), body.to_string());
+        let response = eventually(call, || {
+            let response = self.ask(&subject, &[], body.as_bytes()).json();
+            if error_code(&response) == UNAVAILABLE {
+                Err(response.to_string())
+            } else {
+                Ok(response)
+            }
+        });
+        assert!(response.is_object() && response["error"].is_null(), "{call}: {response}");
+        response
+    }
+
     /// Repeats an API call without a body until `is` accepts the response.
     #[track_caller]
     pub fn api_until(&mut self, call: &str, is: impl Fn(&Value) -> bool) -> Value {

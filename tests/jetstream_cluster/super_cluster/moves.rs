@@ -99,7 +99,7 @@ fn by_the_system_account(cluster: &Cluster) {
     client.create_stream(json!({ "name": "S", "num_replicas": 3 }));
     client.fill_stream("S", 100);
     let moving =
-        cluster.system(1).api_ok("ACCOUNT.STREAM.MOVE.A.S", json!({ "tags": ["region:C2"] }));
+        cluster.system(1).api_ok_once("ACCOUNT.STREAM.MOVE.A.S", json!({ "tags": ["region:C2"] }));
     assert_contains(&moving["cluster"], json!({ "name": "C0", "desired": { "name": "C2" } }));
     wait_until_in(cluster, "S", 3, "C2");
     // It is scaled where it is now, not where its client is.
@@ -173,7 +173,7 @@ fn replicas_move_off_a_server_and_leave_it_empty() {
             let to = cluster.other_than(&peers);
             let tags = Vec::from_iter(names_target.then(|| format!("S{to}")));
             let body = json!({ "server": names_source.then(|| format!("S{from}")), "tags": tags });
-            system.api_ok("ACCOUNT.STREAM.MOVE.A.S", body);
+            system.api_ok_once("ACCOUNT.STREAM.MOVE.A.S", body);
             let before =
                 std::mem::replace(&mut peers, wait_until_only_peers_store(&cluster, replicas));
             let new: Vec<_> = peers.iter().copied().filter(|n| !before.contains(n)).collect();
@@ -209,7 +209,7 @@ fn replicas_move_off_a_server_and_leave_it_empty() {
     client.create_consumer("S", ephemeral("e"));
     wait_until_only_peers_store(&cluster, 3);
 
-    system.api_ok("ACCOUNT.STREAM.MOVE.A.S", json!({ "server": "S0", "tags": ["region:C1"] }));
+    system.api_ok_once("ACCOUNT.STREAM.MOVE.A.S", json!({ "server": "S0", "tags": ["region:C1"] }));
     assert_eq!(wait_until_only_peers_store(&cluster, 3), [4, 5, 6]);
 }
 
