@@ -35,7 +35,7 @@ var (
 	every      = flag.Duration("every", 0, "the least time from one of --events to the next")
 	interval   = flag.Duration("interval", 500*time.Millisecond, "the rest between two operations of a workload")
 	patience   = flag.Duration("patience", 100*time.Second, "how long the workloads may take to catch up after an event")
-	quick      = flag.Bool("quick", false, "keep the ordered consumer of nats.js, which takes up to 90 s to recover, off the victim of a fault")
+	quick      = flag.Bool("quick", false, "keep the ordered consumer of nats.js, which takes up to 90 s to recover, off the victim of a fault or an upgrade")
 	roaming    = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to a server that stays")
 )
 
@@ -207,7 +207,8 @@ func (s *soak) play(name string, victim *rig.Node) error {
 		return err
 	}
 	scenario := scenarios[slices.Index(scenarioNames(), name)]
-	readers, err := s.gatherReaders(victim, *quick && !scenario[0].isPlanned)
+	// With version 0.1, a planned stop too leaves that reader waiting for the victim's return.
+	readers, err := s.gatherReaders(victim, *quick && (!scenario[0].isPlanned || *upgrade != ""))
 	s.note("reopening readers", err)
 	// Our servers spread the leaders again after one of them has returned.
 	s.note("gathering leaders", s.gatherLeaders(victim))
