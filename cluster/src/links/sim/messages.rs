@@ -170,24 +170,27 @@ impl World {
     }
 
     pub(super) fn notify(&mut self, at: usize) {
-        let server = &mut self.servers[at];
-        server.tells = false;
-        let mut lines = Vec::new();
-        for (id, end) in &mut server.ends {
-            let mut out = Vec::new();
-            for (account, reader) in &end.interest.readers {
-                let encoder = &mut end.interest.encoder;
-                while server.accounts.get(account).tally.read(reader, 3, |change| {
-                    let (subject, queue) = (change.like.subject(), change.like.queue());
-                    let what = Subscribed { subject, queue, origin: b"" };
-                    encoder.notify(&mut out, account, &what, change.counts.own, change.known)
-                }) {}
-            }
-            if !out.is_empty() {
-                lines.push((*id, out));
-            }
+        self.servers[at].tells = false;
+        let ids: Vec<ConnectionId> = self.servers[at].ends.keys().copied().collect();
+        for id in ids {
+            self.send_interest(at, id);
         }
-        for (id, out) in lines {
+    }
+
+    /// Sends the changes of interest that a connection has not sent yet.
+    fn send_interest(&mut self, at: usize, id: ConnectionId) {
+        let server = &mut self.servers[at];
+        let Some(end) = server.ends.get_mut(&id) else { return };
+        let mut out = Vec::new();
+        for (account, reader) in &end.interest.readers {
+            let encoder = &mut end.interest.encoder;
+            while server.accounts.get(account).tally.read(reader, 3, |change| {
+                let (subject, queue) = (change.like.subject(), change.like.queue());
+                let what = Subscribed { subject, queue, origin: b"" };
+                encoder.notify(&mut out, account, &what, change.counts.own, change.known)
+            }) {}
+        }
+        if !out.is_empty() {
             self.say(|| format!("{} {id:?} tells {}", name(at), out.escape_ascii()));
             self.send(at, id, out);
         }
@@ -215,15 +218,9 @@ impl World {
         let account = self.pick(&ACCOUNTS);
         match self.random.below(5) {
             0 | 1 => {
-                self.next += 1;
-                let queue = self.pick(&[None, None, Some("q1"), Some("q2")]).map(str::to_owned);
-                let subject = self.pick(&SUBJECTS).to_owned();
-                let to = To::Client(self.next);
-                let sub = Arc::new(Sub { subject, queue, to, weight: AtomicU32::new(1) });
-                let account = self.servers[at].accounts.get(account);
-                account.add(&sub);
-                account.clients.push(sub);
-                self.update(at);
+                let queue = self.pick(&[None, None, Some("q1"), Some("q2")]);
+                let subject = self.pick(&SUBJECTS);
+                self.subscribe(at, account, subject, queue);
             }
             2 => {
                 let count = self.servers[at].accounts.get(account).clients.len();
@@ -240,6 +237,17 @@ impl World {
                 self.publish(at, account, subject);
             }
         }
+    }
+
+    fn subscribe(&mut self, at: usize, account: &str, subject: &str, queue: Option<&str>) {
+        self.next += 1;
+        let (subject, queue) = (subject.to_owned(), queue.map(str::to_owned));
+        let to = To::Client(self.next);
+        let sub = Arc::new(Sub { subject, queue, to, weight: AtomicU32::new(1) });
+        let account = self.servers[at].accounts.get(account);
+        account.add(&sub);
+        account.clients.push(sub);
+        self.update(at);
     }
 
     fn publish(&mut self, at: usize, account: &'static str, subject: &str) -> u64 {
@@ -316,6 +324,8 @@ impl World {
         }
 
         for (id, queues) in routes {
+            // As in the server, messages do not overtake interest on one link.
+            self.send_interest(at, id);
             let Some(end) = self.servers[at].ends.get(&id) else { continue };
             let one_account =
                 end.registration.as_ref().is_some_and(|r| matches!(r.slot, RouteSlot::Account(_)));
@@ -427,5 +437,31 @@ impl World {
         } else {
             Err(format!("{received:?} got {subject}, not {expected:?}"))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::links::sim::Plan;
+
+    #[test]
+    fn a_message_for_a_member_that_has_left_does_not_return_to_a_new_subscriber() {
+        let mut world = World::new(Plan { seed: 1, servers: 2, faults: 0, log: false });
+        for at in 0..2 {
+            world.subscribe(at, "A", "work", Some("q1"));
+        }
+        world.settle();
+
+        world.forget_clients(1);
+        world.subscribe(0, "A", "work", None);
+        for _ in 0..20 {
+            world.publish(0, "A", "work");
+        }
+        world.settle();
+
+        let received = world.journal.received.iter();
+        let plain = received.filter(|((_, receiver), _)| receiver.starts_with("client"));
+        assert_eq!(plain.map(|(_, times)| *times).collect::<Vec<_>>(), [1; 20]);
     }
 }
