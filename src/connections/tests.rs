@@ -544,7 +544,7 @@ mod routed_replies {
             let mut rig = Rig::new(CONFIG);
             let route = rig.route("R", "");
             let login = r#""name":"a","user":"a","pass":"p""#;
-            let hello = format!("CONNECT {{{login},\"routed_acks\":{takes}}}\r\n");
+            let hello = format!("CONNECT {{{login},\"link_extensions\":{takes}}}\r\n");
             let leaf = rig.connect(Listener::Leaf, &hello);
             rig.ask(leaf, "LS+ news\r\n");
 

@@ -33,7 +33,7 @@ use crate::core::peers::mqtt::MqttReceiver;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _, steps};
 use bytes::Bytes;
-use cluster::links::forwarding::{Served, Side, Source, serve_group, takes};
+use cluster::links::forwarding::{Detours, Served, Side, Source, serve_group, takes};
 use conversions::Conversions;
 use encoding::stage_message;
 use eventloop::Stager;
@@ -106,6 +106,9 @@ pub struct Origin<'a> {
     pub cluster: &'a [u8],
     /// The queue groups chosen by the server that sent it; only for links.
     pub queues: &'a [&'a [u8]],
+    /// How often it was passed on for `queues`. Only a route or a dialed hub may say so: a tenant's
+    /// leafnode could hide its messages from streams and plain subscribers.
+    pub detours: Detours,
     /// It is a routed reply whose prefix this server has stripped: all queue groups are eligible,
     /// whichever the sender chose, and it may cross one more route or gateway.
     pub redirected: bool,
@@ -122,7 +125,7 @@ pub struct Origin<'a> {
 
 impl Origin<'_> {
     /// The origin in the form that the forwarding rules take.
-    fn source(&self) -> Source<'_> {
+    pub(crate) fn source(&self) -> Source<'_> {
         let side = match self.kind {
             Kind::Client | Kind::System | Kind::JetStream | Kind::Account => Side::Local,
             Kind::Router => Side::Route,
@@ -150,6 +153,7 @@ impl Origin<'_> {
             spoke: false,
             cluster: b"",
             queues: &[],
+            detours: Detours::default(),
             redirected: false,
             mapped: false,
             identified: false,
@@ -549,6 +553,7 @@ impl Fanout {
         if let ([sub], []) = (matched.plain(), matched.queues())
             && let Destination::Client(client) = &sub.to
             && !account.gateway_replies.any()
+            && !origin.detours.is_groups_only()
         {
             let any = self.serve_client(stager, account, sub, client, origin, message, share);
             return Delivered { any };
@@ -584,7 +589,9 @@ impl Fanout {
         let mut any = false;
         let mut crosses = false;
         let mut links = LinkTargets::new();
-        for sub in matched.plain() {
+        let is_for_all = !origin.detours.is_groups_only();
+        let plain = if is_for_all { matched.plain() } else { &[] };
+        for sub in plain {
             match &sub.to {
                 Destination::Client(client) => {
                     any |= self.serve_client(
@@ -664,7 +671,7 @@ impl Fanout {
         if !links.is_empty() {
             any |= self.forward(stager, account, origin, message, &mut links, &mut *share);
         }
-        if message.routed_by().starts_with(b"$JS.") {
+        if message.routed_by().starts_with(b"$JS.") && is_for_all {
             any |= self.serve_fallback(stager, account, (matched, any), origin, message, share);
             if !any || account.has_hub_pulls() {
                 self.follow_leafnode_pull(stager, account, any, origin, message);
@@ -736,6 +743,7 @@ impl Fanout {
         };
 
         let source = origin.source();
+        let detours = origin.detours;
         match serve_group(
             &source,
             members,
@@ -743,10 +751,12 @@ impl Fanout {
             seed,
             |sub| {
                 steps::add(1);
-                lookups.member(sub, message, exports)
+                let mut member = lookups.member(sub, message, exports);
+                member.denied |= detours.is_groups_only() && lookups.bars_detour(sub, detours);
+                member
             },
             deliver,
-            |sub| lookups.has_plain(sub),
+            |sub| lookups.bars_detour(sub, detours),
         ) {
             Served::Here => true,
             Served::Nobody => false,

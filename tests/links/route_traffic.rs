@@ -168,6 +168,54 @@ fn a_message_for_members_that_have_left_returns_to_those_that_stay() {
         b=");
 }
 
+/// The group missed these messages, because the plain subscriber would have got them twice.
+#[test]
+fn a_returned_message_reaches_its_group_and_no_plain_subscriber_again() {
+    run("start A cluster=C{pool_size: -1}
+        line P A.route
+        start B cluster=C:P{pool_size: -1}
+        ours A,B
+        sub many A job q *100
+        client b B
+        client p B
+        b> SUB job q 1
+        p> SUB job 1
+        interest A job 2
+        interest B job 1
+        hold P
+        close many
+        see A /connz num_connections=0
+        each 1..20: b> PUB job reply 1|x
+        pass P
+        each 1..20: b< MSG job 1 reply 1|x
+        each 1..20: p< MSG job 1 reply 1|x
+        b=
+        p=");
+}
+
+#[test]
+fn the_groups_only_mark_goes_to_peers_that_know_it_and_no_leafnode_can_forge_it() {
+    run(r#"start H cluster=C hub
+        ours H
+        client p H
+        p> SUB job 1
+        route r H {"lnoc":false}
+        r< RS+ $G job
+        r> RMSG $G job | q $GROUPS $GROUPS 1|a
+        p=
+        r> RS+ $G old
+        r> RS+ $G old q 1
+        r> RMSG $G old | q 1|b
+        r=
+        leaf l H {"link_extensions":true}
+        l> LMSG job | q $GROUPS $GROUPS 1|c
+        p< MSG job 1 1|c
+        l> LS+ new
+        l> LS+ new q 1
+        r> RMSG $G new | q $GROUPS $GROUPS 1|d
+        l~ LMSG new | q $GROUPS $GROUPS $GROUPS $GROUPS 1"#);
+}
+
 #[test]
 fn route_permissions_hold_after_a_restart_and_in_one_direction() {
     run(r#"start A cluster=C{permissions { import: foo, export: { allow: "*", deny: foo } }} nosys

@@ -2,7 +2,66 @@
 //!
 //! Local subscriptions always get the message. For other servers: a message crosses at most one
 //! route, never returns to the leaf cluster it came from, and reaches one member of each queue
-//! group, preferring nearer ones.
+//! group, preferring nearer ones. Only a message whose queue member has left crosses further
+//! routes; see [`Detours`].
+
+/// Follows the queue groups of a message once for each of its [`Detours`]. A real group is named
+/// only once, so no subscriber can cause the mark.
+const GROUPS_ONLY_MARK: [&[u8]; 2] = [b"$GROUPS", b"$GROUPS"];
+/// Members that stay but refuse a message, as their permissions may, would have it go round for
+/// ever. Members that leave cause a few detours at most, because interest travels ahead of it.
+const MAX_DETOURS: u8 = 16;
+
+/// How often a message was passed on since it missed a queue member. After the first time it is for
+/// the named groups only: all other receivers have got it from its origin.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Detours(u8);
+
+impl Detours {
+    /// Removes the marks from the queue groups of a received message, and counts them.
+    #[inline]
+    #[must_use]
+    pub fn take(queues: &mut &[&[u8]]) -> Detours {
+        let mut count = 0_u8;
+        while let Some(rest) = queues.strip_suffix(GROUPS_ONLY_MARK.as_slice()) {
+            *queues = rest;
+            count = count.saturating_add(1);
+        }
+        Detours(count)
+    }
+
+    /// Whether the message is for its queue groups only.
+    #[inline]
+    #[must_use]
+    pub fn is_groups_only(self) -> bool {
+        self.0 > 0
+    }
+
+    /// Whether the message may not be passed on again.
+    #[must_use]
+    pub fn is_exhausted(self) -> bool {
+        self.0 >= MAX_DETOURS
+    }
+
+    /// Whether sending the message to a queue member behind `to` is a detour.
+    #[inline]
+    #[must_use]
+    pub fn needs_mark(self, source: &Source<'_>, to: Side) -> bool {
+        self.is_groups_only()
+            || (source.side == Side::Route && to == Side::Route && !source.any_route)
+    }
+
+    /// Returns the queue groups to name on the next detour.
+    #[cold]
+    #[must_use]
+    pub fn mark<'a>(self, queues: &[&'a [u8]]) -> Vec<&'a [u8]> {
+        let mut marked = queues.to_vec();
+        for _ in 0..=self.0 {
+            marked.extend(GROUPS_ONLY_MARK);
+        }
+        marked
+    }
+}
 
 /// The kind of connection that a message comes from or goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,9 +215,9 @@ pub enum Served<M> {
 /// equal rank get equal shares.
 ///
 /// If a routed message finds that the local members have left, it is forwarded to another server,
-/// but not to one with plain subscriptions (`has_plain`): those already got it from the origin. The
-/// Go server delivers a duplicate here. With [`Source::any_route`], this server is the origin, and
-/// one copy serves both.
+/// unless `bars_detour` holds for the member: a server that does not know [`Detours`] would give its
+/// plain subscriptions a duplicate. With [`Source::any_route`], this server is the origin, and one
+/// copy serves both.
 #[inline]
 pub fn serve_group<'m, M>(
     source: &Source<'_>,
@@ -167,7 +226,7 @@ pub fn serve_group<'m, M>(
     seed: u64,
     describe: impl Fn(&'m M) -> Target<'m>,
     mut deliver: impl FnMut(&'m M) -> bool,
-    has_plain: impl Fn(&'m M) -> bool,
+    bars_detour: impl Fn(&'m M) -> bool,
 ) -> Served<&'m M> {
     let rank = |target: &Target<'_>| match validate_member(source, target) {
         Verdict::Deliver | Verdict::Choose => Some(Rank::Preferred),
@@ -213,7 +272,7 @@ pub fn serve_group<'m, M>(
 
     let is_other_route = |member: &&'m M| {
         validate_member(source, &describe(member)) == Verdict::Fallback
-            && (source.any_route || !has_plain(member))
+            && (source.any_route || !bars_detour(member))
     };
     let found = best.map(|(.., member)| member);
     let chosen = match best {
@@ -319,6 +378,22 @@ mod tests {
                 assert_eq!(served != Served::Nobody, takes(&from, &members[0], false), "{from:?}");
             }
         }
+    }
+
+    #[test]
+    fn detours_are_counted_and_no_group_is_taken_for_their_mark() {
+        let groups = [GROUPS_ONLY_MARK[0]];
+        let mut detours = Detours::take(&mut groups.as_slice());
+        assert!(!detours.is_groups_only());
+        for _ in 0..MAX_DETOURS {
+            assert!(!detours.is_exhausted());
+            let marked = detours.mark(&groups);
+            let mut queues = marked.as_slice();
+            detours = Detours::take(&mut queues);
+            assert!(detours.is_groups_only());
+            assert_eq!(queues, groups);
+        }
+        assert!(detours.is_exhausted());
     }
 
     #[test]

@@ -212,9 +212,9 @@ json_message! {
         leafnode_urls: Vec<String> = "leafnode_urls" if set,
         /// The server's public curve key.
         xkey: String = "xkey" if set,
-        /// The server takes a consumer's reply subjects with a routing prefix, also through its
-        /// imports. The Go server has no such field.
-        routed_acks: bool = "routed_acks" if set,
+        /// The server is ours, 0.2 or later. It takes a consumer's reply subjects with a routing
+        /// prefix, also through its imports, and messages that are for queue groups only.
+        link_extensions: bool = "link_extensions" if set,
     }
 }
 
@@ -307,7 +307,7 @@ json_message! {
         new_account: bool = "new_account" if set,
         /// The signature of a trusted proxy.
         proxy_sig: String = "proxy_sig" if set,
-        /// See [`Info::routed_acks`].
-        routed_acks: bool = "routed_acks" if set,
+        /// See [`Info::link_extensions`].
+        link_extensions: bool = "link_extensions" if set,
     }
 }

@@ -368,7 +368,7 @@ impl LinkState {
             traces: false,
             one_account: false,
             takes_origins: false,
-            takes_routed_acks: false,
+            has_extensions: false,
             hub: false,
             cluster: Box::default(),
             reply_prefix: Box::default(),

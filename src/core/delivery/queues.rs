@@ -9,7 +9,7 @@ use crate::core::peers::Link;
 use crate::core::peers::mqtt::MqttReceiver;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Subscription as _, steps};
-use cluster::links::forwarding::Target;
+use cluster::links::forwarding::{Detours, Target};
 use cluster::links::leafnodes::rules::Groups;
 use std::cell::{OnceCell, RefCell};
 use std::collections::btree_map::Entry;
@@ -70,10 +70,16 @@ impl<'a> QueueLookups<'a> {
         self.chosen_index.get_or_init(|| self.chosen.iter().copied().collect()).contains(group)
     }
 
-    /// Whether a member is a link that has a matching plain subscription too.
-    pub(super) fn has_plain(&self, subscription: &Subscription) -> bool {
-        let Some(id) = link_id(subscription) else { return false };
-        let links = self.plain.iter().filter_map(|plain| link_id(plain));
+    /// Whether a member is a link to which a message may not be passed on for its groups only.
+    pub(super) fn bars_detour(&self, member: &Subscription, detours: Detours) -> bool {
+        member.link().is_some_and(|link| {
+            detours.is_exhausted() || (!link.takes_detours() && self.has_plain(link.id))
+        })
+    }
+
+    /// Whether the link with this id has a matching plain subscription.
+    fn has_plain(&self, id: u64) -> bool {
+        let links = self.plain.iter().filter_map(|plain| plain.link()).map(|link| link.id);
         self.plain_links.get_or_init(|| links.collect()).contains(&id)
     }
 
@@ -137,13 +143,6 @@ pub(super) fn device_with_room(
         }
     }
     None
-}
-
-fn link_id(subscription: &Subscription) -> Option<u64> {
-    match &subscription.to {
-        Destination::Link(remote) => Some(remote.link.id),
-        _ => None,
-    }
 }
 
 #[cfg(test)]

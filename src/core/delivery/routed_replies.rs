@@ -23,7 +23,10 @@ pub(super) fn way_back(
     origin: &Origin<'_>,
     message: &Message<'_>,
 ) -> Option<GatewayReply> {
-    if !account.gateway_replies.any() || matches!(origin.kind, Kind::Router | Kind::Gateway) {
+    if !account.gateway_replies.any()
+        || matches!(origin.kind, Kind::Router | Kind::Gateway)
+        || origin.detours.is_groups_only()
+    {
         return None;
     }
     // Do not send a reply back over the link that it arrived on.

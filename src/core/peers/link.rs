@@ -143,8 +143,8 @@ pub struct Link {
     pub one_account: bool,
     /// A route whose peer understands the names of leaf clusters.
     pub takes_origins: bool,
-    /// The peer takes a consumer's reply subjects with a routing prefix.
-    pub takes_routed_acks: bool,
+    /// The peer announces `link_extensions`: it is our server, 0.2 or later.
+    pub has_extensions: bool,
     /// This server is the hub on a leafnode connection.
     pub hub: bool,
     /// The leaf cluster at the other end of a leafnode connection, or empty.
@@ -196,6 +196,13 @@ impl Link {
     /// call itself a hub too, which changes how interest spreads but must give it no rights.
     pub fn is_dialed_hub(&self) -> bool {
         !self.hub && !self.shown.accepted
+    }
+
+    /// Whether the peer heeds this server's mark that a message is for queue groups only; see
+    /// [`Origin::detours`].
+    pub fn takes_detours(&self) -> bool {
+        let is_own_spoke = self.kind == Kind::Leaf && self.hub && self.shown.accepted;
+        self.has_extensions && (self.kind == Kind::Router || is_own_spoke)
     }
 
     /// Whether this stores QoS 2 state of an MQTT session whose record may not cross this leafnode
@@ -281,7 +288,7 @@ impl Link {
     /// Whether this reply subject may get a routing prefix. Behind one, the imports of a Go server
     /// do not recognize a delivery: they show the wrong subject, and lose the acknowledgement.
     fn may_prefix(&self, reply: &[u8]) -> bool {
-        self.takes_routed_acks || !(reply.starts_with(b"$JS.ACK.") || reply.starts_with(b"$JS.FC."))
+        self.has_extensions || !(reply.starts_with(b"$JS.ACK.") || reply.starts_with(b"$JS.FC."))
     }
 
     /// Does the work of [`Link::send`] for a message that is to go out as it is.
@@ -334,6 +341,16 @@ impl Link {
             reply
         };
 
+        let groups_only: Vec<&[u8]>;
+        let queues = if !queues.is_empty()
+            && origin.detours.needs_mark(&origin.source(), self.side())
+            && self.takes_detours()
+        {
+            groups_only = origin.detours.mark(queues);
+            groups_only.as_slice()
+        } else {
+            queues
+        };
         let marked: Vec<&[u8]>;
         let queues = if origin.shows_forbidden && message.shown.is_some() {
             marked = [queues, FORBIDDEN_MARK.as_slice()].concat();

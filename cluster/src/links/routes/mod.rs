@@ -124,8 +124,8 @@ pub struct Registration {
     pub takes_origins_at_the_end: bool,
     /// See [`Info::ln`].
     pub takes_unnamed_origin: bool,
-    /// See [`Info::routed_acks`].
-    pub takes_routed_acks: bool,
+    /// See [`Info::link_extensions`].
+    pub has_extensions: bool,
     /// See [`Info::proto`].
     pub protocol: i64,
     /// The negotiated compression mode.

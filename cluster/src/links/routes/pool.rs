@@ -252,7 +252,7 @@ impl Routes {
             takes_origins: info.lnoc || info.ln,
             takes_origins_at_the_end: info.lnocu || info.ln,
             takes_unnamed_origin: info.ln,
-            takes_routed_acks: info.routed_acks,
+            has_extensions: info.link_extensions,
             protocol: info.proto,
             compression,
             dedicated,

@@ -1,7 +1,7 @@
 //! Clients of simulated servers: what they subscribe to and publish, and who gets it.
 
 use super::{ConnectionId, Event, World, name};
-use crate::links::forwarding::{Served, Side, Source, Target, serve_group, takes};
+use crate::links::forwarding::{Detours, Served, Side, Source, Target, serve_group, takes};
 use crate::links::interest::{RouteInterestEncoder, Subscribed};
 use crate::links::routes::RouteSlot;
 use parser::link::Op;
@@ -281,7 +281,12 @@ impl World {
             distance: 0,
         };
 
-        for sub in matches.plain() {
+        let named: Vec<&[u8]> = queues.into_iter().flatten().map(String::as_bytes).collect();
+        let mut chosen = named.as_slice();
+        let detours = Detours::take(&mut chosen);
+
+        let plain = if detours.is_groups_only() { &[] } else { matches.plain() };
+        for sub in plain {
             match sub.to {
                 To::Client(client) => self.receive(message, format!("client {client}")),
                 To::Route(id) => {
@@ -294,7 +299,7 @@ impl World {
 
         for group in matches.queues() {
             let queue = text(group.name());
-            if queues.is_some_and(|queues| !queues.contains(&queue)) {
+            if queues.is_some() && !chosen.contains(&group.name()) {
                 continue;
             }
             let start = self.random.below(group.members().len() as u64) as usize;
@@ -303,7 +308,6 @@ impl World {
                 received = true;
                 true
             };
-            let has_plain = |sub: &Arc<Sub>| matches.plain().iter().any(|plain| plain.to == sub.to);
             let served = serve_group(
                 source,
                 group.members(),
@@ -311,7 +315,7 @@ impl World {
                 start as u64,
                 describe,
                 deliver,
-                has_plain,
+                |_| detours.is_exhausted(),
             );
             if received {
                 self.receive(message, format!("group {queue}"));
@@ -323,10 +327,14 @@ impl World {
             }
         }
 
-        for (id, queues) in routes {
+        for (id, mut queues) in routes {
             // As in the server, messages do not overtake interest on one link.
             self.send_interest(at, id);
             let Some(end) = self.servers[at].ends.get(&id) else { continue };
+            if detours.needs_mark(source, Side::Route) {
+                assert!(end.registration.as_ref().is_some_and(|it| it.has_extensions));
+                queues = detours.mark(&queues);
+            }
             let one_account =
                 end.registration.as_ref().is_some_and(|r| matches!(r.slot, RouteSlot::Account(_)));
             let mut line = Vec::new();
@@ -445,23 +453,25 @@ mod tests {
     use super::*;
     use crate::links::sim::Plan;
 
+    /// With three servers, the one that passes a message on may not know the plain subscriber yet.
     #[test]
-    fn a_message_for_a_member_that_has_left_does_not_return_to_a_new_subscriber() {
-        let mut world = World::new(Plan { seed: 1, servers: 2, faults: 0, log: false });
-        for at in 0..2 {
-            world.subscribe(at, "A", "work", Some("q1"));
-        }
-        world.settle();
+    fn a_message_for_a_member_that_has_left_reaches_its_group_and_nobody_twice() {
+        for seed in 0..40 {
+            let servers = 2 + (seed % 2) as usize;
+            let mut world = World::new(Plan { seed, servers, faults: 0, log: false });
+            for at in 0..servers {
+                world.subscribe(at, "A", "work", Some("q1"));
+            }
+            world.settle();
 
-        world.forget_clients(1);
-        world.subscribe(0, "A", "work", None);
-        for _ in 0..20 {
-            world.publish(0, "A", "work");
-        }
-        world.settle();
+            (1..servers).for_each(|at| world.forget_clients(at));
+            world.subscribe(0, "A", "work", None);
+            let messages: Vec<u64> = (0..20).map(|_| world.publish(0, "A", "work")).collect();
+            world.settle();
 
-        let received = world.journal.received.iter();
-        let plain = received.filter(|((_, receiver), _)| receiver.starts_with("client"));
-        assert_eq!(plain.map(|(_, times)| *times).collect::<Vec<_>>(), [1; 20]);
+            for message in messages {
+                assert_eq!(world.check_received(message, "A", "work"), Ok(()), "seed {seed}");
+            }
+        }
     }
 }

@@ -171,6 +171,7 @@ impl World {
             lnoc: true,
             lnocu: true,
             ln: true,
+            link_extensions: true,
             route_pool_size: pool_size,
             ..Info::default()
         };

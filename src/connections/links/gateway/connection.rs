@@ -191,7 +191,7 @@ impl Gateway {
         Arc::new(Link {
             headers: info.headers && link_state.server.core().info().headers,
             traces: info.proto >= TRACES_SINCE,
-            takes_routed_acks: info.routed_acks,
+            has_extensions: info.link_extensions,
             name_hash: name_hash(&info.gateway, HASH_LENGTH),
             reply_prefix: if info.gateway_nrp {
                 self.gateways.reply_prefix[..].into()

@@ -192,7 +192,7 @@ impl Gateways {
             gateway_url: self.url(),
             gateway_nrp: true,
             gateway_iom: true,
-            routed_acks: true,
+            link_extensions: true,
             ..Info::default()
         }
     }

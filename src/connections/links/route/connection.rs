@@ -27,6 +27,7 @@ use crate::core::delivery::{Fanout, Kind, Origin};
 use crate::core::peers::filter;
 use crate::core::peers::link::{Link, Shown};
 use cluster::links::compression::Mode;
+use cluster::links::forwarding::Detours;
 use cluster::links::gateways::replies::HASH_LENGTH;
 use cluster::links::interest::RouteInterestEncoder;
 use cluster::links::permissions::Permissions;
@@ -210,7 +211,7 @@ impl Route {
             traces: registration.protocol >= TRACES_SINCE,
             one_account: link_state.rules.one_account,
             takes_origins: registration.takes_origins,
-            takes_routed_acks: registration.takes_routed_acks,
+            has_extensions: registration.has_extensions,
             name_hash: name_hash(&registration.server_id, HASH_LENGTH),
             ..link_state.new_link(io, shown)
         });
@@ -446,6 +447,7 @@ impl LinkInput for Route {
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let mut origin =
             Origin { cluster: message.origin, ..Origin::link(Kind::Router, state.id, &queues) };
+        origin.detours = Detours::take(&mut origin.queues);
         let (start, len) = (message.payload_start, message.payload_crlf.len());
         let mut message =
             input::for_delivery(input.bytes(), message, !queues.is_empty(), |reply| {

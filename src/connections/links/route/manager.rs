@@ -180,7 +180,7 @@ pub(crate) fn settings(
         lnoc: true,
         lnocu: true,
         ln: true,
-        routed_acks: true,
+        link_extensions: true,
         route_pool_size: cluster.pool_size.connections().unwrap_or(0),
         ..Info::default()
     };

@@ -300,7 +300,7 @@ impl Leaf {
             isolated: connect.isolate || options.leafnode.isolate_interest,
             headers: connect.headers && server.core().info().headers,
             protocol: connect.protocol,
-            takes_routed_acks: connect.routed_acks,
+            has_extensions: connect.link_extensions,
             cluster: connect.cluster.clone(),
             server_id: connect.server_id.clone(),
             server_name: connect.name.clone(),

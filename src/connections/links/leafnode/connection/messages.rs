@@ -6,6 +6,7 @@ use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::{OwnedMessage, reaches_consumer_leader};
 use crate::core::internal::{Outgoing, Publisher};
 use crate::core::subscription::is_too_deep;
+use cluster::links::forwarding::Detours;
 use cluster::links::gateways::replies::routed_reply;
 use jetstream::consumer::Unserved;
 use jetstream::reserved::Sender;
@@ -237,6 +238,9 @@ impl LinkInput for Leaf {
             client: Some(&self.shared),
             ..Origin::link(Kind::Leaf, state.id, &queues)
         };
+        if established.link.is_dialed_hub() {
+            origin.detours = Detours::take(&mut origin.queues);
+        }
         origin.shows_forbidden |=
             shown.is_some() && !established.rules.taken.allow_message(subject);
         let mut message = if is_mapped { received.routed_to(&mapped) } else { received };

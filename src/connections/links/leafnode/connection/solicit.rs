@@ -141,7 +141,7 @@ impl Leaf {
                 .to_owned(),
             remote_account: options.local_account.clone(),
             protocol: crate::connections::links::route::manager::LINK_PROTOCOL,
-            routed_acks: true,
+            link_extensions: true,
             ..LeafConnect::default()
         };
         if let Err(error) = self.sign(&mut connect, &info.nonce) {
@@ -233,7 +233,7 @@ impl Leaf {
             isolated: options.local_isolation || server.core().options().leafnode.isolate_interest,
             headers: first.headers && server.core().info().headers,
             protocol: first.proto,
-            takes_routed_acks: first.routed_acks,
+            has_extensions: first.link_extensions,
             cluster: first.cluster.clone(),
             server_id: first.server_id.clone(),
             server_name: first.server_name.clone(),
