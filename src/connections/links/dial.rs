@@ -33,7 +33,7 @@ pub(crate) enum DialError {
 }
 
 /// Connects to one of the addresses that a `host:port` resolves to. `random` picks the first one to
-/// try; resolved addresses for which `is_own` holds are skipped.
+/// try.
 ///
 /// # Errors
 /// The name does not resolve to another server that accepts the connection.
@@ -41,8 +41,18 @@ pub(crate) fn dial(
     address: &str,
     random: u64,
     timeout: Duration,
-    is_own: impl Fn(&SocketAddr) -> bool,
 ) -> Result<(TcpStream, SocketAddr), DialError> {
+    connect_to_any(resolve(address, |_| false)?, random, timeout).map_err(DialError::Connect)
+}
+
+/// Returns the addresses of a `host:port`; for a host name, without those for which `is_own` holds.
+///
+/// # Errors
+/// The name does not resolve to another server.
+pub(crate) fn resolve(
+    address: &str,
+    is_own: impl Fn(&SocketAddr) -> bool,
+) -> Result<Vec<SocketAddr>, DialError> {
     let (host, _) = split_host_port(address)?;
     let looked_up = address.to_socket_addrs();
     let found = looked_up
@@ -54,11 +64,11 @@ pub(crate) fn dial(
             return Err(DialError::OnlyItself);
         }
     }
-    connect_to_any(found, random, timeout).map_err(DialError::Connect)
+    Ok(found)
 }
 
 /// Tries the addresses in turn, from the one that `random` picks.
-fn connect_to_any(
+pub(crate) fn connect_to_any(
     mut found: Vec<SocketAddr>,
     random: u64,
     timeout: Duration,
@@ -158,7 +168,8 @@ mod tests {
         let at = listener.local_addr().unwrap();
         let reached = |host: &str, random, is_own: bool| {
             let address = format!("{host}:{}", at.port());
-            dial(&address, random, DIAL_TIMEOUT, |_| is_own).map(|(_, address)| address)
+            resolve(&address, |_| is_own)
+                .map(|found| connect_to_any(found, random, DIAL_TIMEOUT).unwrap().1)
         };
         // Wherever the turn begins, all addresses of the name are tried.
         for random in 0..4 {
@@ -166,7 +177,7 @@ mod tests {
         }
         assert_eq!(reached("localhost", 0, true), Err(DialError::OnlyItself));
         assert_eq!(reached("127.0.0.1", 0, true), Ok(at), "an address is taken as it is");
-        let error = dial("localhost", 0, DIAL_TIMEOUT, |_| false).unwrap_err();
+        let error = dial("localhost", 0, DIAL_TIMEOUT).unwrap_err();
         assert!(error.to_string().contains("missing port"));
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn dial_through(
     let own = u64::try_from(proxy.timeout.as_nanos()).unwrap_or(0);
     let timeout = if own > 0 { Duration::from_nanos(own) } else { timeout };
     let deadline = Instant::now() + timeout;
-    let dialed = dial(&url.host, random, timeout, |_| false);
+    let dialed = dial(&url.host, random, timeout);
     let (mut stream, address) =
         dialed.map_err(|error| format!("failed to connect to proxy: {error}"))?;
     let failed = |what: &str, error: std::io::Error| format!("proxy CONNECT {what}: {error}");

@@ -212,6 +212,24 @@ impl Routes {
         }
     }
 
+    /// Takes the other addresses of a configured host name that a dial has connected to, and treats
+    /// them as discovered servers. If each server dialed only one address of a name that they share,
+    /// as the Go server does, they could form groups that never hear of each other.
+    pub fn resolved(&mut self, dial: &Dial, others: Vec<String>, now: Time) {
+        let Goal::Target(number) = dial.goal else { return };
+        let Some(target) = self.targets.get(&number).filter(|it| it.explicit) else { return };
+        let user = target.endpoint.user.clone();
+
+        for address in others {
+            let is_known = self.targets.values().any(|it| it.endpoint.is_at(&address))
+                || self.remotes.values().any(|it| super::gossip::address(&it.info) == address);
+            if !is_known {
+                self.add_target(Endpoint { address, user: user.clone() }, false, OVERRIDE);
+            }
+        }
+        self.dial_missing(now);
+    }
+
     /// Records that a dial could not connect.
     pub fn dial_failed(&mut self, dial: &Dial, now: Time) {
         self.attempt_failed(dial, now);

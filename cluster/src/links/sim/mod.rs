@@ -351,6 +351,11 @@ impl World {
         if found != server {
             self.last_dial = self.now;
         }
+        if host == "all" {
+            let others = (0..self.plan.servers).filter(|at| ![server, found].contains(at));
+            let others = others.map(|at| format!("{}:6222", name(at))).collect();
+            self.with(server, |routes, now| routes.resolved(&dial, others, now));
+        }
 
         self.next += 1;
         let wire = self.next;
@@ -563,7 +568,9 @@ mod tests {
     fn servers_find_each_other_whatever_happens() {
         let log = std::env::var("LINK_LOG").is_ok();
         let mut failed = Vec::new();
-        for seed in jetstream::util::seeds::chosen("LINK_SEEDS", (0..120).chain([5_204_897])) {
+        for seed in
+            jetstream::util::seeds::chosen("LINK_SEEDS", (0..120).chain([5_204_738, 5_204_897]))
+        {
             let servers = 2 + (seed / 5 % 4) as usize;
             let faults = (seed % 7) as usize * 3;
             let mut run = || {

@@ -342,7 +342,7 @@ impl Gateways {
         let if_reported = |level| if reported { level } else { Level::Debug };
 
         log.at_level(if_reported(Level::Notice), format_args!("Connecting to {what}"));
-        match dial(at, server.core().random_below(u64::MAX), DIAL_TIMEOUT, |_| false) {
+        match dial(at, server.core().random_below(u64::MAX), DIAL_TIMEOUT) {
             Ok(socket) => {
                 let dialed = DialedGateway { tls: self.tls().to(name), dial: due };
                 hand_over(server, ConnectionOrigin::Gateway(Some(Box::new(dialed))), socket);

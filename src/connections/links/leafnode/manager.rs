@@ -407,7 +407,7 @@ impl Leafnodes {
         let proxy = &remote.options.proxy;
         let random = server.core().random_below(u64::MAX);
         let dialed = if proxy.url.is_empty() {
-            dial(name, random, timeout, |_| false).map_err(|error| error.to_string())
+            dial(name, random, timeout).map_err(|error| error.to_string())
         } else {
             dial_through(proxy, name, random, timeout)
         };

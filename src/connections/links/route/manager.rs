@@ -12,7 +12,7 @@ use crate::base::info::{RUNTIME, VERSION};
 use crate::base::logging::Level;
 use crate::base::process::host::interface_addresses;
 use crate::connections::links::dial::{
-    DIAL_TIMEOUT, DialError, dial, endpoint, hand_over, is_reported,
+    DIAL_TIMEOUT, DialError, connect_to_any, endpoint, hand_over, is_reported, resolve,
 };
 use crate::connections::links::gateway::manager::Gateways;
 use crate::connections::links::tls::LinkTls;
@@ -475,8 +475,19 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
     let is_own =
         |address: &SocketAddr| address.port() == port && own.contains(&address.ip().to_canonical());
 
-    match dial(name, server.core().random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
-        Ok(socket) => {
+    let random = server.core().random_below(u64::MAX);
+    let connected = resolve(name, is_own).and_then(|found| {
+        let socket = connect_to_any(found.clone(), random, DIAL_TIMEOUT);
+        socket.map(|socket| (socket, found)).map_err(DialError::Connect)
+    });
+    match connected {
+        Ok((socket, mut others)) => {
+            // Addresses of the other IP version lead to the same servers.
+            others.retain(|other| *other != socket.1 && other.is_ipv4() == socket.1.is_ipv4());
+            if !others.is_empty() {
+                let others: Vec<String> = others.iter().map(SocketAddr::to_string).collect();
+                cluster.with(server, |routes, now| routes.resolved(&wanted, others, now));
+            }
             let dialed = Dialed { dial: wanted, name: name.clone() };
             hand_over(server, ConnectionOrigin::Route(Some(Box::new(dialed))), socket);
         }
