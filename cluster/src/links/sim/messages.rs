@@ -1,7 +1,7 @@
 //! Clients of simulated servers: what they subscribe to and publish, and who gets it.
 
 use super::{ConnectionId, Event, World, name};
-use crate::links::forwarding::{Served, Side, Source, Target, serve_group, takes};
+use crate::links::forwarding::{Detours, Served, Side, Source, Target, serve_group, takes};
 use crate::links::interest::{RouteInterestEncoder, Subscribed};
 use crate::links::routes::RouteSlot;
 use parser::link::Op;
@@ -170,24 +170,27 @@ impl World {
     }
 
     pub(super) fn notify(&mut self, at: usize) {
-        let server = &mut self.servers[at];
-        server.tells = false;
-        let mut lines = Vec::new();
-        for (id, end) in &mut server.ends {
-            let mut out = Vec::new();
-            for (account, reader) in &end.interest.readers {
-                let encoder = &mut end.interest.encoder;
-                while server.accounts.get(account).tally.read(reader, 3, |change| {
-                    let (subject, queue) = (change.like.subject(), change.like.queue());
-                    let what = Subscribed { subject, queue, origin: b"" };
-                    encoder.notify(&mut out, account, &what, change.counts.own, change.known)
-                }) {}
-            }
-            if !out.is_empty() {
-                lines.push((*id, out));
-            }
+        self.servers[at].tells = false;
+        let ids: Vec<ConnectionId> = self.servers[at].ends.keys().copied().collect();
+        for id in ids {
+            self.send_interest(at, id);
         }
-        for (id, out) in lines {
+    }
+
+    /// Sends the changes of interest that a connection has not sent yet.
+    fn send_interest(&mut self, at: usize, id: ConnectionId) {
+        let server = &mut self.servers[at];
+        let Some(end) = server.ends.get_mut(&id) else { return };
+        let mut out = Vec::new();
+        for (account, reader) in &end.interest.readers {
+            let encoder = &mut end.interest.encoder;
+            while server.accounts.get(account).tally.read(reader, 3, |change| {
+                let (subject, queue) = (change.like.subject(), change.like.queue());
+                let what = Subscribed { subject, queue, origin: b"" };
+                encoder.notify(&mut out, account, &what, change.counts.own, change.known)
+            }) {}
+        }
+        if !out.is_empty() {
             self.say(|| format!("{} {id:?} tells {}", name(at), out.escape_ascii()));
             self.send(at, id, out);
         }
@@ -215,15 +218,9 @@ impl World {
         let account = self.pick(&ACCOUNTS);
         match self.random.below(5) {
             0 | 1 => {
-                self.next += 1;
-                let queue = self.pick(&[None, None, Some("q1"), Some("q2")]).map(str::to_owned);
-                let subject = self.pick(&SUBJECTS).to_owned();
-                let to = To::Client(self.next);
-                let sub = Arc::new(Sub { subject, queue, to, weight: AtomicU32::new(1) });
-                let account = self.servers[at].accounts.get(account);
-                account.add(&sub);
-                account.clients.push(sub);
-                self.update(at);
+                let queue = self.pick(&[None, None, Some("q1"), Some("q2")]);
+                let subject = self.pick(&SUBJECTS);
+                self.subscribe(at, account, subject, queue);
             }
             2 => {
                 let count = self.servers[at].accounts.get(account).clients.len();
@@ -240,6 +237,17 @@ impl World {
                 self.publish(at, account, subject);
             }
         }
+    }
+
+    fn subscribe(&mut self, at: usize, account: &str, subject: &str, queue: Option<&str>) {
+        self.next += 1;
+        let (subject, queue) = (subject.to_owned(), queue.map(str::to_owned));
+        let to = To::Client(self.next);
+        let sub = Arc::new(Sub { subject, queue, to, weight: AtomicU32::new(1) });
+        let account = self.servers[at].accounts.get(account);
+        account.add(&sub);
+        account.clients.push(sub);
+        self.update(at);
     }
 
     fn publish(&mut self, at: usize, account: &'static str, subject: &str) -> u64 {
@@ -273,7 +281,12 @@ impl World {
             distance: 0,
         };
 
-        for sub in matches.plain() {
+        let named: Vec<&[u8]> = queues.into_iter().flatten().map(String::as_bytes).collect();
+        let mut chosen = named.as_slice();
+        let detours = Detours::take(&mut chosen);
+
+        let plain = if detours.is_groups_only() { &[] } else { matches.plain() };
+        for sub in plain {
             match sub.to {
                 To::Client(client) => self.receive(message, format!("client {client}")),
                 To::Route(id) => {
@@ -286,7 +299,7 @@ impl World {
 
         for group in matches.queues() {
             let queue = text(group.name());
-            if queues.is_some_and(|queues| !queues.contains(&queue)) {
+            if queues.is_some() && !chosen.contains(&group.name()) {
                 continue;
             }
             let start = self.random.below(group.members().len() as u64) as usize;
@@ -295,7 +308,6 @@ impl World {
                 received = true;
                 true
             };
-            let has_plain = |sub: &Arc<Sub>| matches.plain().iter().any(|plain| plain.to == sub.to);
             let served = serve_group(
                 source,
                 group.members(),
@@ -303,7 +315,7 @@ impl World {
                 start as u64,
                 describe,
                 deliver,
-                has_plain,
+                |_| detours.is_exhausted(),
             );
             if received {
                 self.receive(message, format!("group {queue}"));
@@ -315,8 +327,14 @@ impl World {
             }
         }
 
-        for (id, queues) in routes {
+        for (id, mut queues) in routes {
+            // As in the server, messages do not overtake interest on one link.
+            self.send_interest(at, id);
             let Some(end) = self.servers[at].ends.get(&id) else { continue };
+            if detours.needs_mark(source, Side::Route) {
+                assert!(end.registration.as_ref().is_some_and(|it| it.has_extensions));
+                queues = detours.mark(&queues);
+            }
             let one_account =
                 end.registration.as_ref().is_some_and(|r| matches!(r.slot, RouteSlot::Account(_)));
             let mut line = Vec::new();
@@ -426,6 +444,34 @@ impl World {
             Ok(())
         } else {
             Err(format!("{received:?} got {subject}, not {expected:?}"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::links::sim::Plan;
+
+    /// With three servers, the one that passes a message on may not know the plain subscriber yet.
+    #[test]
+    fn a_message_for_a_member_that_has_left_reaches_its_group_and_nobody_twice() {
+        for seed in 0..40 {
+            let servers = 2 + (seed % 2) as usize;
+            let mut world = World::new(Plan { seed, servers, faults: 0, log: false });
+            for at in 0..servers {
+                world.subscribe(at, "A", "work", Some("q1"));
+            }
+            world.settle();
+
+            (1..servers).for_each(|at| world.forget_clients(at));
+            world.subscribe(0, "A", "work", None);
+            let messages: Vec<u64> = (0..20).map(|_| world.publish(0, "A", "work")).collect();
+            world.settle();
+
+            for message in messages {
+                assert_eq!(world.check_received(message, "A", "work"), Ok(()), "seed {seed}");
+            }
         }
     }
 }
