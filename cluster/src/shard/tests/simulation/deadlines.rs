@@ -13,6 +13,7 @@ use jetstream::shard::Incoming;
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const KEYS: usize = 8;
@@ -52,6 +53,8 @@ struct Clients {
     lifetime: &'static str,
     requests: Vec<(Request, Timestamp)>,
     keys: [Key; KEYS],
+    /// The numbers of the requests whose schedules were acknowledged.
+    acknowledged: BTreeSet<usize>,
     /// When to replace each acknowledged schedule.
     schedules: Vec<(Timestamp, usize)>,
     /// The payloads of the acknowledged replacements.
@@ -120,7 +123,9 @@ impl Clients {
                 (Request::Put(key), Some(revision)) if revision > self.keys[key].revision => {
                     self.keys[key] = Key { revision, written: sent, ..self.keys[key] };
                 }
-                (Request::Schedule, Some(_)) => {
+                // A new leader may repeat an acknowledgement of its predecessor, and a second
+                // replacement would remove the first.
+                (Request::Schedule, Some(_)) if self.acknowledged.insert(number) => {
                     let at = self.near_deadline(sent);
                     self.schedules.push((at, number));
                 }
@@ -168,6 +173,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
         lifetime,
         requests: Vec::new(),
         keys: Default::default(),
+        acknowledged: BTreeSet::new(),
         schedules: Vec::new(),
         replacements: Vec::new(),
     };
@@ -193,6 +199,8 @@ fn run(seed: u64, coverage: &mut Coverage) {
 #[test]
 #[ignore = "long"]
 fn no_timer_removes_a_newer_write_and_no_expired_value_returns() {
-    let (count, coverage) = super::run_seeds("DEADLINE_SEEDS", 0..4, run);
+    // In the last two, two leaders acknowledge the same schedule.
+    let usual = (0..4).chain([5_200_123, 5_200_155]);
+    let (count, coverage) = super::run_seeds("DEADLINE_SEEDS", usual, run);
     assert!(count < 4 || (coverage[EXPIRED] > 20 && coverage[REPLACED] > 20));
 }

@@ -212,7 +212,7 @@ fn explaining(seed: u64, cluster: &mut TestCluster, checks: impl FnOnce(&mut Tes
 /// Runs the seeds that a variable names; returns their number and their coverage.
 fn run_seeds(
     variable: &str,
-    usual: std::ops::Range<u64>,
+    usual: impl IntoIterator<Item = u64>,
     run: impl Fn(u64, &mut Coverage),
 ) -> (usize, Coverage) {
     let seeds = jetstream::util::seeds::chosen(variable, usual);
