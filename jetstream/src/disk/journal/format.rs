@@ -288,6 +288,15 @@ mod tests {
     }
 
     #[test]
+    fn the_frame_after_a_bad_header_is_found_whatever_the_padding() {
+        for len in 0..FRAME_HEADER_LEN {
+            let (mut content, ..) = segment(&[len, 5]);
+            content[..FRAME_HEADER_LEN].fill(0x55);
+            assert_eq!(read(content), (2, true), "{len}");
+        }
+    }
+
+    #[test]
     fn frames_behind_a_lost_one_count_only_if_no_client_can_have_forged_them() {
         let mut record = Vec::new();
         put_record(&mut record, (Kind::Put, 1, 0), Path::new("a"), b"x");

@@ -489,3 +489,77 @@ fn refills_of_any_size_leave_a_bounded_part_of_their_files_unsynced() {
         assert_eq!(store.journal().room_for_refill(), room);
     }
 }
+
+#[test]
+fn replay_keeps_a_large_write_between_two_journaled_ones() {
+    let (store, block) = Store::with_old_files();
+    for bytes in [vec![1; 10], vec![2; MAX_JOB_BYTES as usize + 1], vec![3; 10]] {
+        run(&store.append(&block, &bytes).expect("written")).expect("synced");
+    }
+    let expected = store.files("S");
+    assert!(store.after_power_loss().0.files("S") == expected);
+}
+
+#[test]
+fn a_damaged_journal_does_not_overwrite_a_file_that_differs_in_every_byte() {
+    let (store, _) = Store::with_old_files();
+    run(&store.replace("S", b"first")).expect("synced");
+    run(&store.replace("S", b"LATER")).expect("synced");
+    let (_, segment) = store.journal().directory.list().expect("listed").remove(0);
+    let content = store.sim.read(&segment).expect("there");
+    store.sim.flip_bit(&segment, memchr::memmem::find(&content, b"LATER").expect("there"), 0);
+
+    let (store, replayed) = Store::recover(&store.sim).expect("recovered");
+    assert!(replayed.is_damaged);
+    assert_eq!(store.files("S")["state"], b"LATER");
+}
+
+/// A sync that has to record a new length is slower.
+#[test]
+fn small_commits_do_not_each_grow_the_segment() {
+    let (store, block) = Store::with_old_files();
+    let [first, second] = [(); 2].map(|()| {
+        run(&store.append(&block, b"more").expect("written")).expect("synced");
+        let (_, segment) = store.journal().directory.list().expect("listed").remove(0);
+        store.sim.read(&segment).expect("there").len()
+    });
+    assert_eq!(first, second);
+}
+
+#[test]
+fn a_sync_does_not_cover_a_second_removal_that_came_after_its_start() {
+    let (mut live, path) = (LivePaths::default(), dir("S"));
+    live.add_removal(&path);
+    let being_synced = live.removals_below(&path);
+    live.add_removal(&path);
+    live.end_removals(being_synced);
+    assert_eq!(live.removals_below(&path).len(), 1);
+}
+
+#[test]
+fn shortages_of_space_and_descriptors_show_through_the_journal() {
+    let (store, block) = Store::with_old_files();
+    store.sim.set_reports_room(true);
+    store.sim.set_capacity(Some(store.sim.used() + 100));
+    assert_eq!(store.disk.free_bytes(&block), Some(100));
+
+    let file = store.disk.open(&block, OpenMode::ReadWrite).expect("a block");
+    assert!(file.may_stay_open());
+    store.sim.set_descriptors(Some(1));
+    assert!(!file.may_stay_open());
+}
+
+#[test]
+fn different_directories_have_different_ids_through_the_journal() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let disk = JournaledDisk::new(Arc::new(crate::disk::RealDisk), root.into());
+    assert_ne!(disk.file_id(Path::new("/")).expect("read"), disk.file_id(root).expect("read"));
+}
+
+#[test]
+fn a_sync_of_the_file_system_covers_files_without_records() {
+    let (store, path) = (Store::new(1), dir("file"));
+    write_new(&*store.disk, &path, b"content").expect("written");
+    store.disk.sync_file_system(Path::new(ROOT)).expect("synced");
+    assert!(!store.sim.has_unsynced(&path));
+}

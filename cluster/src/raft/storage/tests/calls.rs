@@ -138,3 +138,17 @@ fn an_unused_log_with_the_index_file_of_another_server_closes_without_a_call() {
     settle(&mut log);
     assert!(!disk.exists(&index));
 }
+
+#[test]
+fn a_small_append_shares_its_sync_and_a_snapshot_does_not() {
+    let mut log = open(&SimDisk::new(1), GROUP);
+    assert!(write(&mut log, &entries(3), at(0)));
+    let compact = LogWrite::Compact(snapshot(Position::new(1, 2)));
+    for (next, shares) in [(append_after(3, "small"), true), (compact, false)] {
+        log.write(next);
+        let mut job = log.begin(at(0)).expect("a write");
+        assert_eq!(job.shares_syncs(), shares);
+        job.run();
+        log.finish(job);
+    }
+}

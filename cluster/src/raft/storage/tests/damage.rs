@@ -1,5 +1,9 @@
 //! Damaged is not short: whatever bit flips, the member has everything, or says that it has not.
 
+use std::io;
+
+use jetstream::disk::{DirEntry, DiskFile, OpenMode};
+
 use super::*;
 use crate::raft::types::Damage;
 
@@ -194,10 +198,102 @@ fn a_later_term_by_a_go_server_beats_the_old_mark() {
     let writes = [LogWrite::HardState(state), LogWrite::Truncate(Index(6)), LogWrite::Append(next)];
     assert!(write(&mut log, &writes, at(1)));
     for (name, content) in ours {
-        let file = disk.open(&plain(name), jetstream::disk::OpenMode::CreateTruncate);
+        let file = disk.open(&plain(name), OpenMode::CreateTruncate);
         file.and_then(|file| file.write_at(&content, 0)).expect("written");
     }
     let (_, found) = GroupLog::open(options(&disk, GROUP), at(2)).expect("opened");
     assert_eq!((found.hard_state, found.log.last()), (state, Position::new(3, 7)));
     assert!(is_sound(&found), "{found:?}");
+}
+
+#[test]
+fn a_sound_log_does_not_warn_of_lost_entries() {
+    let disk = SimDisk::new(1);
+    grown(&disk);
+    let (mut opened, ..) = GroupFiles::open(options(&disk, GROUP), at(1)).expect("opened");
+    for warning in opened.take_warnings() {
+        assert!(!warning.contains("may lack"), "{warning}");
+    }
+}
+
+#[test]
+fn the_mark_of_another_group_is_ignored() {
+    let (disk, shorter) = (SimDisk::new(1), "S-R3F-bbbbbbbb");
+    grown(&disk);
+    let (mut log, _) = GroupLog::open(options(&disk, shorter), at(0)).expect("opened");
+    assert!(write(&mut log, &entries(3), at(0)));
+    disk.rename(&dir(GROUP).join("mark.idx"), &dir(shorter).join("mark.idx")).expect("there");
+
+    let (_, found) = GroupLog::open(options(&disk, shorter), at(1)).expect("opened");
+    assert!(is_sound(&found), "{found:?}");
+}
+
+#[test]
+fn a_flipped_bit_in_the_only_entry_is_damage_without_a_mark() {
+    let (disk, block) = (SimDisk::new(1), dir(GROUP).join("msgs/1.blk"));
+    let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
+    assert!(write(&mut log, &entries(1), at(0)));
+    let payload = disk.read(&block).expect("there").windows(4).position(|it| it == b"data");
+    assert!(disk.flip_bit(&block, payload.expect("written"), 0));
+
+    let (_, found) = GroupLog::open(options(&disk, GROUP), at(1)).expect("opened");
+    assert!(!is_sound(&found), "{found:?}");
+}
+
+/// A disk on which one file fails with `EIO`.
+#[derive(Debug)]
+struct BadSector(SimDisk, PathBuf);
+
+impl Disk for BadSector {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
+        if path == self.1 { Err(io::Error::from_raw_os_error(5)) } else { self.0.open(path, mode) }
+    }
+
+    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.0.create_dir_all(path)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
+        self.0.list(dir)
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<jetstream::disk::Metadata> {
+        self.0.metadata(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.0.hard_link(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.0.remove_file(path)
+    }
+
+    fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.0.remove_dir_all(path)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.0.sync_dir(dir)
+    }
+
+    fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
+        self.0.sync_file_system(dir)
+    }
+}
+
+#[test]
+fn a_snapshot_on_a_bad_sector_does_not_keep_the_group_from_opening() {
+    let disk = SimDisk::new(1);
+    let whole = grown(&disk);
+    let bad = BadSector(disk.fork(0), dir(GROUP).join("snapshots/snap.1.5"));
+    let on_bad_disk = LogOptions { disk: Arc::new(bad), ..options(&disk, GROUP) };
+
+    let (_, found) = GroupLog::open(on_bad_disk, at(1)).expect("opened");
+    assert_eq!(found.snapshot, Position::START);
+    assert!(!lacks_something(&found, &whole) || !is_sound(&found), "{found:?}");
 }

@@ -305,3 +305,23 @@ fn a_start_syncs_a_mounted_directory() {
     disk.start();
     assert!(!disk.sim.has_unsynced(&path));
 }
+
+#[test]
+fn a_lack_of_descriptors_fails_the_replay_and_not_one_path() {
+    let (store, block) = Store::with_old_files();
+    run(&store.append(&block, b"more").expect("written")).expect("synced");
+    let directory = &store.journal().directory;
+    let contents = directory.read(&directory.list().expect("listed")).expect("read");
+
+    store.sim.set_descriptors(Some(0));
+    assert!(replay::replay(&store.sim, Path::new(ROOT), &contents).is_err());
+}
+
+#[test]
+fn a_new_file_does_not_inherit_the_loss_of_a_removed_one() {
+    let (mut known, path) = (failures::Failures::default(), dir("A/msgs/1"));
+    known.add_suspect(&path, 8);
+    assert!(known.may_have_lost(&path));
+    known.removed(&dir("A"));
+    assert!(!known.may_have_lost(&path));
+}

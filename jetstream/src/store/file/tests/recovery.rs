@@ -698,3 +698,59 @@ fn many_missing_blocks_are_found_without_a_stack_frame_for_each() {
     });
     assert_eq!(total, 2);
 }
+
+#[test]
+fn an_age_limit_does_not_explain_a_missing_block_of_young_messages() {
+    let mut rig = Rig::small(250, |config| config.max_age = 3_600_000_000_000);
+    rig.put_many("foo", 20);
+    rig.reopen();
+    let outdated = rig.read_file("index.db");
+    rig.put_many("foo", 20);
+    rig.store().sync().unwrap();
+    rig.close_roughly();
+    rig.write_file("index.db", &outdated);
+    rig.disk.remove_file(&rig.file("1.blk")).unwrap();
+
+    rig.open();
+    assert!(rig.state().lost.unwrap().bytes > 0);
+}
+
+#[test]
+fn an_interrupted_creation_is_completed_and_reports_no_loss() {
+    let mut rig = Rig::new();
+    rig.close_roughly();
+    rig.disk = SimDisk::new(7);
+    rig.disk.create_dir_all(&Rig::dir()).unwrap();
+
+    rig.open();
+    assert!(rig.disk.exists(&Rig::dir().join("obs")));
+    assert!(!rig.opened.iter().any(|effect| matches!(effect, StoreEffect::Unreadable { .. })));
+}
+
+#[test]
+fn a_start_from_the_index_knows_the_uncompressed_length_of_each_block() {
+    let mut rig = Rig::small(4000, |config| config.compression = StoreCompression::S2);
+    for n in 0..300 {
+        rig.put("foo", &format!("payload that compresses well, well, well {n}"));
+    }
+    for _ in 0..20 {
+        rig.tick_after(0.1);
+    }
+    rig.store().sync().unwrap();
+    assert!(rig.read_file("2.blk").starts_with(b"cmp"));
+    let lens = |store: &FileStore| Vec::from_iter(store.blocks.iter().map(|block| block.raw_len));
+    let (before, now) = (lens(rig.store()), rig.time());
+    rig.store().stop(now).unwrap();
+    rig.close_roughly();
+
+    let store = FileStore::open(rig.options(), rig.config.clone(), now).unwrap();
+    assert_eq!(lens(&store), before);
+}
+
+#[test]
+fn blocks_that_a_recovery_has_read_do_not_stay_in_memory() {
+    let (rig, _) = sample(|_| {});
+    rig.disk.remove_file(&rig.file("index.db")).unwrap();
+    let store = FileStore::open(rig.options(), rig.config.clone(), rig.time()).unwrap();
+    assert!(store.blocks.iter().rev().skip(1).all(|block| block.loaded.is_none()));
+}
