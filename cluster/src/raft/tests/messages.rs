@@ -7,10 +7,13 @@ use bytes::Bytes;
 
 use super::group::{Group, id, peers};
 use crate::raft::types::{
-    AppendEntry, AppendEntryResponse, Entry, EntryKind, Found, HardState, Inbox, Index, LogEvent,
-    LogReadOutcome, PeerState, Position, Record, Recovered, Term, VoteRequest, VoteResponse,
+    AppendEntry, AppendEntryResponse, Entry, EntryKind, Extension, ExtensionKind, Found, HardState,
+    Inbox, Index, LogEvent, LogReadOutcome, PeerState, Position, Record, Recovered, Term,
+    VoteRequest, VoteResponse,
 };
-use crate::raft::{Event, Incoming, Input, Notice, Outgoing, RaftError, State};
+use crate::raft::{
+    Event, Incoming, Input, Liveness, Notice, Outgoing, Parameters, RaftError, State,
+};
 
 const B: usize = 1;
 const C: usize = 2;
@@ -89,6 +92,15 @@ fn confirm(group: &mut Group, peer: usize, position: (u64, u64)) {
     let position = Position::new(position.0, position.1);
     let response = AppendEntryResponse { position, peer: id(peer), success: true };
     group.step(0, Input::Message(Incoming::AppendEntryResponse { response, reply: None }));
+}
+
+fn hear_extension(group: &mut Group, kind: ExtensionKind, from: usize, term: u64) {
+    let index = last(group).index;
+    let message = Extension { kind, from: id(from), term: Term(term), id: from as u64, index };
+    let reply = Inbox(Bytes::from_static(b"peer"));
+    let shard = Liveness::new(message.id);
+    shard.set_last_seen(Some(group.now));
+    group.step(0, Input::Message(Incoming::Extension { message, reply, shard: Some(shard) }));
 }
 
 fn commit(group: &Group) -> u64 {
@@ -748,4 +760,94 @@ fn the_layer_above_hears_of_every_loss_of_leadership() {
     });
     assert!(events.contains(&format!("{:?}", Event::NotLeading(term))), "{events}");
     assert!(!group.members[0].leading);
+}
+
+#[test]
+fn a_leader_is_quiescent_only_when_every_live_follower_is() {
+    let mut group = member();
+    let term = elect(&mut group).0;
+    group.with(0, |raft, _, _| raft.set_extensions(true));
+    for _ in 0..8 {
+        confirm(&mut group, B, (term, 1));
+        confirm(&mut group, C, (term, 1));
+        group.run(Duration::from_secs(1));
+    }
+
+    for follower in [B, C] {
+        assert!(!group.raft(0).is_quiescent(), "a follower still expects heartbeats");
+        hear_extension(&mut group, ExtensionKind::Quiesced, follower, term);
+    }
+    assert!(group.raft(0).is_quiescent());
+}
+
+#[test]
+fn operations_share_an_entry_until_it_is_full() {
+    let (max_bytes, max_operations) = Parameters::default().batch;
+    for (size, count, entries) in [(1, 6, 1), (max_bytes / 2, 6, 3), (1, max_operations + 1, 2)] {
+        let mut group = member();
+        let term = elect(&mut group);
+        confirm(&mut group, B, (term.0, 1));
+
+        let operation = Entry { kind: EntryKind::Normal, data: Bytes::from(vec![b'x'; size]) };
+        let operations = vec![operation; count];
+        group.with(0, |raft, now, effects| raft.propose(term, operations, now, effects)).unwrap();
+        assert_eq!(last(&group).index, Index(1 + entries), "{count} of {size} bytes");
+    }
+}
+
+#[test]
+fn a_late_confirmation_does_not_add_a_removed_server_to_the_meta_group_again() {
+    let mut group = Group::of(false);
+    group.add(0, &Recovered::nothing(peers(3), false), |config| config.initializing = true);
+    hear(&mut group, entry(B, 1, (0, 0), normal()), None);
+    let term = elect(&mut group).0;
+    confirm(&mut group, B, (term, 2));
+    group.with(0, |raft, now, effects| raft.remove_peer(id(C), now, effects)).unwrap();
+    confirm(&mut group, B, (term, 3));
+    assert_eq!(commit(&group), 3);
+
+    confirm(&mut group, C, (term, 3));
+    assert_eq!(group.raft(0).members(), &peers(2));
+}
+
+#[test]
+fn a_declined_transfer_starts_an_election_only_in_its_term_and_from_a_member() {
+    let stranger = 3;
+    let cases = [(C, 1, State::Follower), (stranger, 2, State::Follower), (C, 2, State::Candidate)];
+    for (from, term, expected) in cases {
+        let mut group = member();
+        hear(&mut group, entry(B, 2, (0, 0), normal()), None);
+        group.with(0, |raft, _, _| raft.set_extensions(true));
+
+        hear_extension(&mut group, ExtensionKind::TransferDeclined, from, term);
+        group.run(Duration::from_secs(1));
+        assert_eq!(group.raft(0).state(), expected, "from {from} in term {term}");
+    }
+}
+
+#[test]
+fn a_new_leader_tells_the_entries_of_its_term_from_older_ones() {
+    let mut group = member();
+    hear(&mut group, entry(B, 1, (0, 0), normal()), None);
+    elect(&mut group);
+    assert!(!group.raft(0).is_of_current_term(Index(1)));
+    assert!(group.raft(0).is_of_current_term(Index(2)));
+    assert!(!group.raft(0).is_of_current_term(Index(3)), "the log ends before it");
+}
+
+#[test]
+fn a_new_meta_group_elects_a_leader_once_it_expects_only_the_servers_with_jetstream() {
+    let mut group = Group::of(false);
+    for at in 0..3 {
+        let expected = PeerState::expecting(7, &[id(at)]);
+        group.add(at, &Recovered::nothing(expected, true), |_| {});
+    }
+    group.run(Duration::from_secs(5));
+    assert_eq!(group.leader(), None);
+
+    for at in 0..3 {
+        group.with(at, |raft, now, effects| raft.expect_members(3, now, effects));
+    }
+    let leader = group.wait_for_leader();
+    assert_eq!(group.raft(leader).members().cluster_size, 3);
 }
