@@ -119,6 +119,11 @@ mod tests {
     }
 
     #[test]
+    fn the_time_to_live_of_a_marker_is_rounded_down_to_seconds() {
+        assert_eq!(max_age_marker(1_900_000_000), max_age_marker(1_000_000_000));
+    }
+
+    #[test]
     fn markers_are_recognised_and_written_exactly() {
         assert_eq!(
             max_age_marker(60_000_000_000),

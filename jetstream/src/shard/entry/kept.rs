@@ -591,6 +591,23 @@ mod tests {
     }
 
     #[test]
+    fn a_start_finishes_the_deletion_of_a_consumer_and_leaves_the_kept_messages() {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "S", "retention": "interest"}));
+        server.consumer("S", json!({"name": "c", "ack_policy": "explicit", "mem_storage": true}));
+        server.publish("S", "kept");
+        server.restart();
+
+        server.consumer("S", durable("file", false));
+        server.publish_many("S", 2);
+        assert_eq!(server.messages("S"), 3);
+        server.down_while(|disk| {
+            disk.remove_dir_all(Path::new("/js/$G/streams/S/obs/file")).expect("the disk works");
+        });
+        assert_eq!(server.messages("S"), 1);
+    }
+
+    #[test]
     fn starts_after_a_server_that_writes_no_record_remove_nothing() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));

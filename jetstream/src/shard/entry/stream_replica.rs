@@ -601,6 +601,37 @@ mod tests {
         }
     }
 
+    /// It would take the messages of a consumer that does not run here yet for unwanted.
+    #[test]
+    fn a_review_waits_until_the_replica_is_consistent_and_knows_all_consumers() {
+        for (is_consistent, knows_consumers) in [(true, false), (false, true), (true, true)] {
+            let mut bench = Bench::new();
+            bench.create("S", r#","storage":"memory","retention":"interest""#);
+            bench.consumer("S", "c", "");
+            bench.request("S", "x");
+
+            let Bench { engine, world, now, .. } = &mut bench;
+            let id = engine.hosted("$G", "S").expect("the stream");
+            let reviewed = engine.with_stream(id, *now, world, |entry, cx| {
+                entry.replicate_stream(cx).expect("synced");
+                entry.lead_stream(true, cx);
+                let mut status = entry.stream.replica_status();
+                status.is_consistent = is_consistent;
+                status.knows_consumers = knows_consumers;
+                entry.set_replica_status(status, cx);
+
+                let mut is_reviewed = false;
+                let demand = |sequence, subject: &[u8]| {
+                    is_reviewed = true;
+                    entry.consumers.demand(sequence, subject)
+                };
+                entry.stream.retention_scan_step(true, demand, cx.now);
+                is_reviewed
+            });
+            assert_eq!(reviewed, Some(is_consistent && knows_consumers));
+        }
+    }
+
     /// A schedule that fired during a scale-down never fired again.
     #[test]
     fn a_former_replica_publishes_the_timed_messages_that_no_log_has_committed() {

@@ -189,6 +189,34 @@ fn a_pass_over_many_expired_messages_is_cut_and_continued() {
     assert_eq!(bench.store.fast_state().messages, 0);
 }
 
+#[test]
+fn a_pass_that_proposes_many_removals_is_cut_and_continued() {
+    let mut bench = bench(StreamConfig { max_age: 1_000_000_000, ..conformance::config() });
+    bench.store.set_proposes_expiry(true);
+    bench.put_many("foo", 10_500);
+    bench.effects();
+    bench.pass(Duration::from_secs(2));
+    for proposals in [10_000, 500] {
+        bench.store.tick(bench.now).expect("open");
+        let mut effects = bench.effects();
+        effects.retain(|effect| matches!(effect, StoreEffect::ProposeRemoval { .. }));
+        assert_eq!(effects.len(), proposals);
+    }
+}
+
+#[test]
+fn a_removed_message_frees_the_entry_of_its_time_to_live() {
+    let config = StreamConfig { allow_msg_ttl: true, ..conformance::config() };
+    let mut store = MemoryStore::new(memory(config)).expect("memory storage");
+    let header = b"NATS/1.0\r\nNats-TTL: 1h\r\n\r\n";
+    let ttl = MessageTtl::Seconds(3_600);
+    let message = NewMessage { subject: b"foo", header, payload: b"", ttl };
+    store.store_message(message, START).expect("stored");
+    assert_eq!(store.wheel.as_ref().map(TimeWheel::is_empty), Some(false));
+    assert_eq!(store.remove(sequence(1)), Ok(true));
+    assert_eq!(store.wheel.as_ref().map(TimeWheel::is_empty), Some(true));
+}
+
 /// Operations of the model test; picks are taken modulo what there is.
 #[derive(Clone, Debug)]
 enum Op {

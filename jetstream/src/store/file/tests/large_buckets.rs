@@ -145,3 +145,18 @@ fn a_search_that_meets_damage_finds_the_sound_messages_of_that_block() {
         assert_eq!(oldest(&mut rig, subjects), 2, "{subjects}");
     }
 }
+
+/// A lookup and an effect for each message would stall the shard.
+#[test]
+fn a_lowered_history_removes_many_values_in_one_scan() {
+    let mut rig = Rig::new();
+    rig.put_many("key", 1_100);
+    rig.effects();
+    let config = StreamConfig { max_msgs_per_subject: 1, ..rig.config.clone() };
+    let now = rig.time();
+    rig.store().update_config(config, now).unwrap();
+    let is_one_report =
+        |effect: &StoreEffect| matches!(effect, StoreEffect::RemovedMany { messages: 1_099, .. });
+    assert!(rig.effects().iter().any(is_one_report));
+    assert_eq!(rig.sequences(), [1_100]);
+}

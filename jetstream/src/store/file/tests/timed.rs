@@ -333,3 +333,37 @@ fn a_new_leader_proposes_the_times_to_live_that_it_has_ended_on_its_own() {
     let expired = Expired::by_ttl(1, rig.time());
     assert!(rig.effects().contains(&StoreEffect::ProposeExpiry(expired)));
 }
+
+#[test]
+fn an_expiry_from_the_log_leaves_later_messages_and_those_that_never_expire() {
+    let mut rig = Rig::with(|config| {
+        config.max_age = 60 * SECOND;
+        config.allow_msg_ttl = true;
+    });
+    rig.put("foo", "x");
+    rig.put_with("foo", "NATS/1.0\r\nNats-TTL: never\r\n\r\n", "x");
+    rig.put_many("foo", 2);
+    rig.store().remove_expired(3).unwrap();
+    assert_eq!(rig.sequences(), [2, 4]);
+}
+
+#[test]
+fn a_message_that_arrives_old_expires_by_its_own_timestamp() {
+    let mut rig = Rig::with(|config| {
+        config.max_age = 60 * SECOND;
+        config.allow_msg_ttl = true;
+    });
+    // A pass that finds nothing to wait for sets the next one a whole `max_age` ahead.
+    rig.put_with("foo", "NATS/1.0\r\nNats-TTL: never\r\n\r\n", "x");
+    rig.tick_after(61.0);
+
+    let now = rig.time();
+    let published = Timestamp::from_nanos(rig.now - 55 * SECOND);
+    let message = NewMessage { subject: b"foo", ..NewMessage::default() };
+    let check = crate::store::DiscardNewCheck::Skip;
+    rig.store().store_raw_message(message, seq(2), published, check, now).unwrap();
+    rig.tick_after(4.0);
+    assert_eq!(rig.sequences(), [1, 2]);
+    rig.tick_after(2.0);
+    assert_eq!(rig.sequences(), [1]);
+}
