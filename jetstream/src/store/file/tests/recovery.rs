@@ -745,6 +745,8 @@ fn a_start_from_the_index_knows_the_uncompressed_length_of_each_block() {
 
     let store = FileStore::open(rig.options(), rig.config.clone(), now).unwrap();
     assert_eq!(lens(&store), before);
+    let is_warning = |effect: &StoreEffect| matches!(effect, StoreEffect::Warn { .. });
+    assert!(!store.effects.iter().any(is_warning), "the index was refused");
 }
 
 #[test]
