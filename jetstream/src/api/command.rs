@@ -74,8 +74,8 @@ pub enum Command {
     UnpinConsumer(UnpinRequest),
     /// Have another replica lead a stream or consumer.
     StepDown(StepdownRequest),
-    /// Remove or evacuate this peer. An error in the body is reported only if the asset exists.
-    RemovePeer(Result<String, ApiError>),
+    /// Remove or evacuate this peer.
+    RemovePeer(String),
     /// Stop moving a stream.
     CancelMove,
 }
@@ -297,7 +297,7 @@ fn parse_for_stream(
         }
         CancelMove => Command::CancelMove,
         LeaderStepdown => Command::StepDown(body.optional(&shapes::STEPDOWN_REQUEST)?),
-        PeerRemove | PeerEvacuate => Command::RemovePeer(parse_peer(body)),
+        PeerRemove | PeerEvacuate => Command::RemovePeer(parse_peer(body)?),
     })
 }
 

@@ -124,14 +124,14 @@ impl<'a> ConsumerApi<'a> {
     pub(super) fn remove_peer(
         &self,
         consumer: &str,
-        peer: Result<String, ApiError>,
+        peer: &str,
         call: &Call<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
         let ConsumerApi { request, stream } = *self;
         let parent = cx.meta.planned_stream(&request.account, stream)?;
         let old = cx.meta.planned_consumer(&request.account, stream, consumer)?;
-        let peer = find_peer(&old.group, &peer?)?;
+        let peer = find_peer(&old.group, peer)?;
         let departure = match call {
             Call::Consumer { call: ConsumerCall::PeerRemove, .. } => Departure::Remove,
             _ => Departure::Evacuate,
@@ -221,6 +221,21 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
 
     use serde_json::{Value, json};
+
+    #[test]
+    fn a_malformed_request_about_a_missing_asset_is_refused_for_its_body() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        for (call, body, code) in [
+            ("CONSUMER.INFO.S.x", json!({ "a": 1 }), 10038),
+            ("CONSUMER.INFO.X.x", json!({ "a": 1 }), 10038),
+            ("CONSUMER.PEER.EVACUATE.S.x", json!({ "peer": 1 }), 10025),
+            ("CONSUMER.PEER.REMOVE.S.x", json!({ "peer": "s0" }), 10014),
+            ("STREAM.PEER.REMOVE.X", json!({ "peer": "" }), 10003),
+            ("STREAM.PEER.REMOVE.X", json!({ "peer": "s0" }), 10059),
+        ] {
+            assert_eq!(error_code(&cluster.call(call, body)), code, "{call}");
+        }
+    }
 
     #[test]
     fn all_who_create_the_same_consumer_at_once_succeed() {

@@ -586,7 +586,9 @@ impl Router {
             Some(_) => ErrorKind::ConsumerNotFound,
             None => ErrorKind::StreamNotFound,
         };
-        request.refuse_as_meta_leader(call, Err(missing.into()), cx);
+        // The Go server checks the body first for a consumer, but not for a stream.
+        let malformed = asset.consumer.as_ref().and_then(|_| request.parse(call, cx).err());
+        request.refuse_as_meta_leader(call, Err(malformed.unwrap_or_else(|| missing.into())), cx);
     }
 
     fn serve_on_stream_shard(
@@ -807,9 +809,9 @@ impl Router {
             Command::Restore(config) => streams.restore(stream, config, cx),
             Command::CancelMove => streams.cancel_move(&request.account, stream, cx),
             Command::RemovePeer(peer) if consumer.is_empty() => {
-                streams.remove_peer(stream, peer, call, cx)
+                streams.remove_peer(stream, &peer, call, cx)
             }
-            Command::RemovePeer(peer) => consumers.remove_peer(consumer, peer, call, cx),
+            Command::RemovePeer(peer) => consumers.remove_peer(consumer, &peer, call, cx),
             Command::ConsumerNames(page) => lists::name_consumers(stream, &page, request, cx),
             Command::ConsumerList(page) => self.lists.list_consumers(stream, &page, request, cx),
             Command::CreateConsumer(body) => consumers.create(body, cx),

@@ -134,12 +134,12 @@ impl<'a> StreamApi<'a> {
     pub(super) fn remove_peer(
         &mut self,
         stream: &str,
-        peer: Result<String, ApiError>,
+        peer: &str,
         call: &Call<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
         let old = cx.meta.planned_stream(&self.request.account, stream)?;
-        let peer = find_peer(&old.group, &peer?)?;
+        let peer = find_peer(&old.group, peer)?;
         let departure = match call {
             Call::Stream { call: StreamCall::PeerRemove, .. } => Departure::Remove,
             _ => Departure::Evacuate,
