@@ -129,7 +129,7 @@ impl Normaliser {
     fn text(&self, field: &str, text: &str) -> Option<Value> {
         Some(match field {
             "id" | "pinned_id" | "pinned_client_id" | "Nats-Pin-Id" | "raft_group" => "<id>".into(),
-            "server" | "leader" | "alts" => "<server>".into(),
+            "server" | "server_id" | "leader" | "alts" => "<server>".into(),
             "hdrs" => self.headers(&String::from_utf8_lossy(&BASE64.decode(text.as_bytes()).ok()?)),
             "Nats-Request-Info" => {
                 let mut info = text.parse().ok()?;
