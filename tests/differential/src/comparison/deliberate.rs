@@ -1224,6 +1224,42 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "A consumer's `_nats.req.level` is the same in a cluster as on one server",
+        effect: Effect::Diverges,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let timeout = cx.step.fields().and_then(|it| it.get("priority_timeout")?.as_i64());
+            let pauses = cx.step.sends("pause_until")
+                || cx.holder_of(at, "/metadata/")["pause_until"].is_string();
+            cx.creates_consumer()
+                && at.has("config/metadata/_nats.req.level")
+                && (pauses || timeout.is_some_and(i64::is_negative))
+        },
+    },
+    Deliberate {
+        sentence: "An update of a consumer has no advisory",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let consumer = at.asset().strip_prefix("ADVISORY.CONSUMER.CREATED.");
+            let before = consumer.zip(cx.history.last()).map(|(name, it)| &it["state"][name]);
+            cx.creates_consumer()
+                && at.left.is_none()
+                && before.is_some_and(|it| it.is_object() && it["cluster"]["replicas"].is_null())
+        },
+    },
+    Deliberate {
+        sentence: "Deleting a stream sends an advisory for each of its consumers",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            (cx.is("STREAM.DELETE") || cx.is("backup"))
+                && at.asset().starts_with("ADVISORY.CONSUMER.DELETED.")
+                && at.path.ends_with(at.asset())
+                && at.right.is_none()
+        },
+    },
+    Deliberate {
         sentence: "The `ack_floor` of a new replicated consumer is 0",
         effect: Effect::Lasts,
         modes: &[Mode::Replicas],
