@@ -1217,7 +1217,13 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Lasts,
         modes: &[Mode::GoCluster],
         applies: |cx, at| {
-            let is_floor = at.has("ack_floor/stream_seq") && cx.config(at)["ack_policy"] == "none";
+            let is_at_delivered = [cx.left, cx.right].into_iter().all(|side| {
+                let state = &side["state"][at.asset()];
+                state["num_ack_pending"] == 0
+                    && state["ack_floor"]["stream_seq"] == state["delivered"]["stream_seq"]
+            });
+            let is_floor = at.has("ack_floor/stream_seq")
+                && (is_at_delivered || cx.config(at)["ack_policy"] == "none");
             (at.has("delivered/stream_seq") || is_floor)
                 && !at.is_left_ahead()
                 && !filters(cx.config(at)).is_null()
@@ -1257,6 +1263,58 @@ const TABLE: &[Deliberate] = &[
                 && at.asset().starts_with("ADVISORY.CONSUMER.DELETED.")
                 && at.path.ends_with(at.asset())
                 && at.right.is_none()
+        },
+    },
+    Deliberate {
+        sentence: "After a reset, an acknowledgement is confirmed only once the consumer has passed its message again",
+        effect: Effect::Diverges,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let has_reset = |step: &Step| {
+                matches!(&step.action, Action::Api { on, .. } if on == at.asset())
+                    && step.call() == "CONSUMER.RESET"
+            };
+            cx.is("ack")
+                && at.has("ack_floor/last_active")
+                && at.left.is_none()
+                && cx.left["reply"].is_null()
+                && cx.holder_of(at, "/ack_floor/")["delivered"]["consumer_seq"] == 0
+                && cx.steps().any(has_reset)
+        },
+    },
+    Deliberate {
+        sentence: "A delivery with `ack_policy: none` does not set `ack_floor.last_active`",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            at.has("ack_floor/last_active")
+                && at.left.is_none()
+                && cx.config(at)["ack_policy"] == "none"
+                && cx.stream_config("A")["retention"] == "interest"
+                && cx.has_delivered_without_acks()
+        },
+    },
+    Deliberate {
+        sentence: "A replicated stream's change to `interest` retention always shows as `cluster.desired`",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            cx.is("STREAM.UPDATE")
+                && !at.path.starts_with("state/")
+                && at.path.ends_with("cluster/desired")
+                && at.right.is_none()
+                && at.left.as_ref().is_some_and(|it| it["origin"]["retention"] == "limits")
+        },
+    },
+    Deliberate {
+        sentence: "A change to `limits` retention applies at once, and cannot be cancelled",
+        effect: Effect::Diverges,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            cx.is("STREAM.UPDATE")
+                && at.has("desired/origin/retention")
+                && at.left.is_none()
+                && at.right == Some("interest".into())
         },
     },
     Deliberate {
