@@ -276,7 +276,7 @@ pub(crate) fn name_streams(
 ) {
     let names = stream_names(requested, request, cx);
     let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
-    let names = StreamNames { page, streams: (!part.is_empty()).then(|| part.to_vec()) };
+    let names = StreamNames { page, streams: (!names.is_empty()).then(|| part.to_vec()) };
     request.respond(Call::StreamNames.response_type(), None, names, cx);
 }
 

@@ -41,6 +41,13 @@ pub(crate) fn at_once(cluster: &mut TestCluster, requests: &[(String, Value)]) -
 }
 
 #[test]
+fn stream_names_are_null_only_if_no_stream_matches() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    assert_eq!(cluster.call_ok("STREAM.NAMES", json!({ "offset": 1 }))["streams"], json!([]));
+    assert!(cluster.call_ok("STREAM.NAMES", json!({ "subject": "other" }))["streams"].is_null());
+}
+
+#[test]
 fn a_negative_offset_is_the_first_page() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
