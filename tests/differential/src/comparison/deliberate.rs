@@ -1249,7 +1249,7 @@ const TABLE: &[Deliberate] = &[
         applies: |cx, at| {
             let consumer = at.asset().strip_prefix("ADVISORY.CONSUMER.CREATED.");
             let before = consumer.zip(cx.history.last()).map(|(name, it)| &it["state"][name]);
-            cx.creates_consumer()
+            (cx.creates_consumer() || cx.is("CONSUMER.PAUSE"))
                 && at.left.is_none()
                 && before.is_some_and(|it| it.is_object() && it["cluster"]["replicas"].is_null())
         },
@@ -1315,6 +1315,20 @@ const TABLE: &[Deliberate] = &[
                 && at.has("desired/origin/retention")
                 && at.left.is_none()
                 && at.right == Some("interest".into())
+        },
+    },
+    Deliberate {
+        sentence: "A leader that is elected within a second of an update can repeat its audit advisory",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let is_update = |event: &Value| {
+                event["subject"].as_str().is_some_and(|it| it.starts_with("$JS.API.STREAM.UPDATE."))
+            };
+            cx.is("STREAM.LEADER.STEPDOWN")
+                && at.asset() == "ADVISORY.API"
+                && at.right.is_none()
+                && at.left.as_ref().is_some_and(is_update)
         },
     },
     Deliberate {
