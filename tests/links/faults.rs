@@ -31,6 +31,8 @@ fn a_line_cut_in_the_middle_of_a_message_loses_that_one_and_comes_back() {
         publisher.send(format!("PUB foo 100000\r\n{body}\r\n"));
         publisher.sync();
         first.wait_for_peers(0);
+        // Until it notices the cut, this one still shows the interest of the former connection.
+        second.wait_for_peers(0);
         line.cut_after.store(usize::MAX, Ordering::Relaxed);
         second.wait_for_interest("foo", 1);
         publisher.send("PUB foo 2\r\nok\r\n");

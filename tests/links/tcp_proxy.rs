@@ -89,11 +89,11 @@ fn carry(
         while way.load(Ordering::Relaxed) == HOLDS {
             std::thread::park_timeout(std::time::Duration::from_millis(5));
         }
-        let left = cut_after.load(Ordering::Relaxed);
-        let passed = n.min(left);
-        if left != usize::MAX {
-            cut_after.store(left - passed, Ordering::Relaxed);
-        }
+        // In one step, or it could overwrite the test's new value.
+        let left = cut_after.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            (left != usize::MAX).then(|| left.saturating_sub(n))
+        });
+        let passed = left.map_or(n, |left| n.min(left));
         if to.write_all(&bytes[..passed]).is_err() || passed < n {
             break;
         }
