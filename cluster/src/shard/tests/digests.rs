@@ -1,10 +1,12 @@
 //! The background comparison of replicas.
 
+use super::repair::BLOCK;
 use super::script::SECOND;
 use super::test_cluster::TestCluster;
 use crate::shard::{RepairCounts, Scrub, Settings};
 use jetstream::problem::Kind;
 use serde_json::{Value, json};
+use std::path::Path;
 use std::time::Duration;
 
 fn comparing(config: Value) -> TestCluster {
@@ -68,4 +70,20 @@ fn expiring_messages_raise_no_alarm() {
         .map(|at| counts(&cluster, at))
         .fold(RepairCounts::default(), RepairCounts::with_shard);
     assert!(all.compared >= 10 && all.mismatched == 0, "{all:?}");
+}
+
+#[test]
+fn a_flipped_length_that_no_checksum_covers_is_reported() {
+    // The offsets of the subject's length and of the header's.
+    for (header, offset) in [("", 20), ("NATS/1.0\r\nA: b\r\n\r\n", 25)] {
+        let mut cluster = comparing(json!({}));
+        cluster.send_all(&[("s.a", header, "payload"), ("s.b", "", "last")]);
+        cluster.seconds(130);
+        let follower = (cluster.leader_of("S") + 1) % 3;
+        cluster.stop(follower);
+        assert!(cluster.synced_disk(follower).flip_bit(Path::new(BLOCK), offset, 2));
+        cluster.start(follower);
+        cluster.seconds(15);
+        assert!(counts(&cluster, follower).mismatched > 0, "{offset}\n{}", cluster.log());
+    }
 }

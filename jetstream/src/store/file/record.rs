@@ -16,7 +16,8 @@
 //! lengths are not covered by the checksum, but the total length and the header bit decide which
 //! bytes are, so that a wrong one shows as a wrong checksum. A wrong subject length (without a
 //! header) or header length only moves a border between parts that are hashed together; the format
-//! cannot detect that.
+//! cannot detect that. Nor can the content: clients may end a header anywhere, so the result is byte
+//! for byte the sound record of another message. Only a comparison of replicas shows it.
 
 use std::fmt;
 use std::ops::{Deref, Range};
@@ -601,19 +602,33 @@ mod tests {
     #[test]
     fn every_flipped_bit_is_noticed_except_where_the_format_cannot() {
         let hash = NamedHash::for_block("TEST", 1);
-        let mut good = Vec::new();
-        message(2, b"NATS/1.0\r\nA: b\r\n\r\n").encode(&mut good, &hash).unwrap();
-        // The header length only moves the border between header and payload, and the checksum
-        // covers the two without their border: the one field nothing protects.
-        let header_len = FIXED_LEN + 3..FIXED_LEN + 7;
-        for bit in 0..good.len() * 8 {
-            let mut bad = good.clone();
-            bad[bit / 8] ^= 1 << (bit % 8);
-            let noticed = Record::read(&bad, &hash).is_err();
-            assert!(noticed || header_len.contains(&(bit / 8)), "bit {bit}");
-        }
-        for cut in 0..good.len() {
-            assert!(Record::read(&good[..cut], &hash).is_err(), "cut {cut}");
+        for header in [&b""[..], b"NATS/1.0\r\nA: b\r\n\r\n"] {
+            let mut good = Vec::new();
+            message(2, header).encode(&mut good, &hash).unwrap();
+            // The length of the part before the payload.
+            let unprotected = if header.is_empty() { FIXED_LEN - 2 } else { FIXED_LEN + 3 };
+            let mut unnoticed = 0;
+            for bit in 0..good.len() * 8 {
+                let mut bad = good.clone();
+                bad[bit / 8] ^= 1 << (bit % 8);
+                let Ok(read) = Record::read(&bad, &hash) else { continue };
+                assert_eq!(bit / 8, unprotected, "bit {bit}");
+                unnoticed += 1;
+
+                // To refuse these bytes would lose this message, which a client may publish.
+                let other = NewRecord {
+                    subject: &bad[read.subject.clone()],
+                    payload: &bad[read.payload.clone()],
+                    ..message(2, &bad[read.header.clone()])
+                };
+                let mut sound = Vec::new();
+                other.encode(&mut sound, &hash).unwrap();
+                assert_eq!(sound, bad, "bit {bit}");
+            }
+            assert_eq!(unnoticed, if header.is_empty() { 3 } else { 4 });
+            for cut in 0..good.len() {
+                assert!(Record::read(&good[..cut], &hash).is_err(), "cut {cut}");
+            }
         }
     }
 

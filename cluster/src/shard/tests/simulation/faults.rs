@@ -6,8 +6,9 @@
 
 use super::{Coverage, recovery};
 use crate::shard::tests::test_cluster::{Profile, TestCluster};
-use jetstream::disk::{Disk, Fault as DiskFault};
+use jetstream::disk::{Disk, Fault as DiskFault, SimDisk};
 use jetstream::guarantees::Commit;
+use jetstream::store::file::record::{NamedHash, Record};
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
 use serde_json::{Value, json};
@@ -266,19 +267,7 @@ impl Faults {
             Fault::WipedDisk => cluster.wipe(server),
             Fault::FlippedBit => {
                 let stream = ["LOG", "KV", "QUEUE"][self.random.below(3) as usize];
-                let block = format!("/js/A/streams/{stream}/msgs/1.blk");
-                let content = cluster.disk(server).read(Path::new(&block)).unwrap_or_default();
-                let offset = self.random.below(content.len().max(1) as u64) as usize;
-                // No checksum of the format covers the length of a header, which stands before it.
-                let is_header =
-                    |at| content.get(at..).is_some_and(|rest| rest.starts_with(b"NATS/1.0"));
-                if !(offset + 1..=offset + 4).any(is_header) {
-                    cluster.disk(server).flip_bit(
-                        Path::new(&block),
-                        offset,
-                        self.random.below(8) as u8,
-                    );
-                }
+                flip_detectable_bit(cluster.disk(server), stream, &mut self.random);
             }
             Fault::StepDown => {
                 let calls = [
@@ -379,5 +368,29 @@ impl Faults {
         while let Some((_, fault, server)) = self.lasting.pop() {
             self.end(cluster, fault, server);
         }
+    }
+}
+
+/// Flips a random bit of a stream's first block, unless that yields another valid record. No server
+/// repairs such a change of a subject's or header's length (docs/cluster.md, known gaps).
+fn flip_detectable_bit(disk: &SimDisk, stream: &str, random: &mut Random) {
+    let block = Path::new("/js/A/streams").join(stream).join("msgs/1.blk");
+    let mut content = disk.read(&block).unwrap_or_default();
+    let offset = random.below(content.len().max(1) as u64) as usize;
+    let bit = random.below(8) as u8;
+    let Some(byte) = content.get_mut(offset) else { return };
+    *byte ^= 1 << bit;
+
+    if let Ok(file) = disk.read(&block.with_extension("key"))
+        && let Ok((key, _)) = recovery::encryption().open_key_file(&format!("{stream}:1"), &file)
+    {
+        key.apply_keystream(&mut content, 0);
+    }
+    let hash = NamedHash::for_block(stream, 1);
+    let is_undetectable = (0..=offset).any(|start| {
+        Record::read(&content[start..], &hash).is_ok_and(|it| offset < start + it.header.start)
+    });
+    if !is_undetectable {
+        disk.flip_bit(&block, offset, bit);
     }
 }

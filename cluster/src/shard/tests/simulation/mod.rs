@@ -228,8 +228,9 @@ fn run_seeds(
 #[test]
 #[ignore = "long"]
 fn nothing_acknowledged_is_lost_or_doubled_while_streams_move() {
-    let (count, coverage) =
-        run_seeds("MOVING_SEEDS", 0..12, |seed, seen| _ = run(seed, true, seen));
+    let (count, coverage) = run_seeds("MOVING_SEEDS", (0..12).chain([5_200_232]), |seed, seen| {
+        _ = run(seed, true, seen)
+    });
     assert!(count < 12 || faults::MOVES.iter().all(|name| coverage.contains_key(name)));
     assert!(count < 12 || coverage[CHANGING] > u64::from(ROUNDS), "too few moves were under way");
 }

@@ -9,13 +9,14 @@ use jetstream::disk::{
     written_len,
 };
 use jetstream::shard::{Keys, Settings};
-use jetstream::store::file::encryption::Cipher;
+use jetstream::store::file::encryption::{Cipher, EncryptionConfig};
 use jetstream::util::random::Random;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+const KEY: &str = "key";
 const STORE: &str = "/js";
 const LOGS: &str = "/js/$SYS/_js_";
 /// Long enough for an election and a replay.
@@ -24,7 +25,12 @@ const RECOVERY: Duration = Duration::from_millis(1_500);
 /// Turns on encryption at rest.
 pub(super) fn encrypt(settings: &mut Settings) {
     settings.keys =
-        Some(Keys { current: "key".into(), previous: String::new(), cipher: Cipher::ChaCha });
+        Some(Keys { current: KEY.into(), previous: String::new(), cipher: Cipher::ChaCha });
+}
+
+/// Opens the key files of the clients' streams after [`encrypt`].
+pub(super) fn encryption() -> EncryptionConfig {
+    EncryptionConfig::new(KEY, "A", Cipher::ChaCha)
 }
 
 /// Streams that are created and filled just before an outage. Their keys and their full blocks are
