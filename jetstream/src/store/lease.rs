@@ -204,10 +204,6 @@ impl Store for LeasedStore {
         self.store.with(|store| store.set_replicated(is_replica));
     }
 
-    fn lost_between(&mut self, first: u64, last: u64) -> Vec<u64> {
-        self.store.with(|store| store.lost_between(first, last)).unwrap_or_default()
-    }
-
     fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {
         self.store.with(|store| store.forget_lost(first, last));
     }
@@ -234,6 +230,7 @@ impl Store for LeasedStore {
     }
 
     wait_for_the_store! {
+        fn lost_between(&mut self, first: u64, last: u64) -> StoreResult<Vec<u64>>;
         fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored>;
         fn store_raw_message(
             &mut self,

@@ -628,8 +628,8 @@ pub trait Store: Send {
     }
 
     /// The sequences from `first` to `last` whose messages are lost, lowest first.
-    fn lost_between(&mut self, _first: u64, _last: u64) -> Vec<u64> {
-        Vec::new()
+    fn lost_between(&mut self, _first: u64, _last: u64) -> StoreResult<Vec<u64>> {
+        Ok(Vec::new())
     }
 
     /// Counts the lost messages from `first` to `last` as deleted.

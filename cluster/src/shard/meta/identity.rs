@@ -212,7 +212,7 @@ pub(super) fn check_system_account(
 }
 
 /// Refuses to create the meta log with a key that opens none of the encrypted streams: the right
-/// key would not open that log. In doubt the server starts, since no stream is changed.
+/// key would not open that log. An unreadable key file refuses the start too, unless another opens.
 pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), String> {
     let files = cx.engine.files();
     if cx.engine.settings().keys.is_none() || files.exists(&cx.logs_dir().join(NAME)) != Ok(false) {
@@ -220,13 +220,16 @@ pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), String> {
     }
 
     let mut locked = None;
+    let mut all_read = Ok(());
     for stream in all_stored_streams(cx).into_iter().flatten() {
         match files.has_key_for(&stream.account, &stream.name) {
-            Some(true) => return Ok(()),
-            Some(false) => locked = Some(stream),
-            None => {}
+            Ok(Some(true)) => return Ok(()),
+            Ok(Some(false)) => locked = Some(stream),
+            Ok(None) => {}
+            Err(error) => all_read = Err(unchecked(error)),
         }
     }
+    all_read?;
     let Some(StreamKey { account, name }) = locked else { return Ok(()) };
     Err(format!(
         "the encryption key opens none of the encrypted streams, such as '{account} > {name}'. \

@@ -330,14 +330,19 @@ impl Files {
 
     /// Whether a configured key opens a stored stream. `None` if there is no such key, or the stream
     /// has no key file that can tell.
-    pub fn has_key_for(&self, account: &str, name: &str) -> Option<bool> {
-        let encryption = self.settings.encryption(account)?;
-        let file = self.disk.read(&self.stream_dir(account, name).join(META_KEY)).ok()?;
-        match encryption.open_key_file(name, &file) {
+    ///
+    /// # Errors
+    /// The key file is unreadable.
+    pub fn has_key_for(&self, account: &str, name: &str) -> Result<Option<bool>, Unusable> {
+        let Some(encryption) = self.settings.encryption(account) else { return Ok(None) };
+        let path = self.stream_dir(account, name).join(META_KEY);
+        let file =
+            self.disk.read_if_exists(&path).map_err(|it| Unusable::unreadable(&path, &it))?;
+        Ok(file.and_then(|file| match encryption.open_key_file(name, &file) {
             Ok(_) => Some(true),
             Err(EncryptionError::BadKeySize) => None,
             Err(_) => file.iter().any(|byte| *byte != 0).then_some(false),
-        }
+        }))
     }
 
     /// The metadata of a stream that was set aside in `dir`. Its checksum depends on the name of

@@ -112,10 +112,13 @@ impl FileStore {
         if self.config.retention != RetentionPolicy::Limits
             && next > 1
             && let Some(file) = self.read_file(&path)?
-            && self.sources.decode(&file).is_ok_and(|stamp| stamp > next)
         {
-            // The stream lost its tail, including messages that the file covers.
-            self.sources.forget(|_| true);
+            match self.sources.decode(&file) {
+                // The stream lost its tail, including messages that the file covers.
+                Ok(stamp) if stamp > next => self.sources.forget(|_| true),
+                Ok(_) => {}
+                Err(error) => self.warn(format!("Error decoding sources state: {error}")),
+            }
         }
         if !self.sources.has_former() {
             let _ = remove_file_if_exists(self.disk.as_ref(), &path);

@@ -334,8 +334,8 @@ impl Store for FileStore {
         self.restore_lost(messages)
     }
 
-    fn lost_between(&mut self, first: u64, last: u64) -> Vec<u64> {
-        self.lost.sequences.range(first..).copied().take_while(|seq| *seq <= last).collect()
+    fn lost_between(&mut self, first: u64, last: u64) -> StoreResult<Vec<u64>> {
+        Ok(self.lost.sequences.range(first..).copied().take_while(|seq| *seq <= last).collect())
     }
 
     fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {

@@ -226,7 +226,8 @@ impl Repair {
             && let Some((first, last)) = others.and_then(|all| self.unfetched.common_to(all))
         {
             let last = if is_up_to_date { last } else { last.min(stream.position().get()) };
-            let lost = stream.store().lost_between(first, last);
+            // A store that cannot tell gives nothing up.
+            let Ok(lost) = stream.store().lost_between(first, last) else { return repairs };
             self.unrecoverable += lost.len() as u64;
             if let Some((lowest, highest)) = lost.first().zip(lost.last()) {
                 repairs.gone.push((*lowest, (highest - lowest).saturating_add(1)));
@@ -289,7 +290,7 @@ impl StreamReplica {
         let mut replies: Vec<Bytes> = if catch_up.is_repair() {
             let last = request.last_seq.min(request.first_seq.saturating_add(SPAN - 1));
             let last = last.min(stream.position().get());
-            let lost = stream.store().lost_between(request.first_seq, last);
+            let Ok(lost) = stream.store().lost_between(request.first_seq, last) else { return };
             lost.into_iter().map(StreamSequence::new).map(also_lost).collect()
         } else {
             if request.is_repair() {

@@ -1,7 +1,8 @@
 //! Opening from damaged, old, cut and missing files.
 
 use super::*;
-use crate::config::{PersistMode, StoreCompression};
+use crate::config::{PersistMode, RetentionPolicy, StoreCompression};
+use crate::disk::Durability;
 use crate::store::error::StoreError;
 use crate::store::file::record::{NamedHash, NewRecord, RecordKind, stored_len};
 
@@ -755,4 +756,13 @@ fn blocks_that_a_recovery_has_read_do_not_stay_in_memory() {
     rig.disk.remove_file(&rig.file("index.db")).unwrap();
     let store = FileStore::open(rig.options(), rig.config.clone(), rig.time()).unwrap();
     assert!(store.blocks.iter().rev().skip(1).all(|block| block.loaded.is_none()));
+}
+
+#[test]
+fn damaged_positions_of_former_sources_are_reported() {
+    let (mut rig, all) = sample(|it| it.retention = RetentionPolicy::Interest);
+    rig.disk.write_atomic(&Rig::dir().join("sources.db"), b"?", Durability::Synced).unwrap();
+    rig.open();
+    assert!(warnings(&rig).iter().any(|it| it.starts_with("Error decoding sources state")));
+    assert_eq!(rig.all(), all);
 }
