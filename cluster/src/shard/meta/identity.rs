@@ -453,6 +453,9 @@ mod tests {
             }
 
             assert!(!starts_with(&mut cluster, host, |it| set_keys(it, "wrong", "")));
+            cluster.disk(host).deny(Path::new("/js/A/streams/S").join("meta.key"));
+            assert!(!starts_with(&mut cluster, host, |it| set_keys(it, "wrong", "")));
+            cluster.disk(host).end_outage();
             cluster.profiles[host].configure = corrected;
             (0..3).for_each(|server| cluster.start(server));
             assert_eq!(cluster.content("S"), numbers(0..10));

@@ -81,7 +81,8 @@ fn a_flipped_length_that_no_checksum_covers_is_reported() {
         cluster.seconds(130);
         let follower = (cluster.leader_of("S") + 1) % 3;
         cluster.stop(follower);
-        assert!(cluster.synced_disk(follower).flip_bit(Path::new(BLOCK), offset, 2));
+        cluster.replay_journal(follower);
+        assert!(cluster.disk(follower).flip_bit(Path::new(BLOCK), offset, 2));
         cluster.start(follower);
         cluster.seconds(15);
         assert!(counts(&cluster, follower).mismatched > 0, "{offset}\n{}", cluster.log());
