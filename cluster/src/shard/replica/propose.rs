@@ -20,6 +20,7 @@ use jetstream::api::command::Command;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::{self, MessageDeleteRequest};
 use jetstream::api::subjects::{Call, StreamCall};
+use jetstream::config::StorageType;
 use jetstream::consumer::ConsumerOp;
 use jetstream::shard::{AssetId, ConsumerEntry, ConsumerId, GroupId, Incoming, Level, Shard};
 use jetstream::store;
@@ -257,7 +258,10 @@ fn delete_of(
     // A Go server that replays the entry would delete the message that gets this sequence
     // later.
     if read.sequence > stream.expected_last() {
-        return Err(ErrorKind::StreamMsgDeleteFailed.with(StoreError::Eof));
+        return Err(match stream.config().storage {
+            StorageType::Memory => ErrorKind::SequenceNotFound.with(read.sequence),
+            StorageType::File => ErrorKind::StreamMsgDeleteFailed.with(StoreError::Eof),
+        });
     }
     Ok(Delete { requested, sequence: read.sequence, no_erase: read.no_erase })
 }

@@ -80,6 +80,8 @@ const REQUESTS: &str = r#"
 0 CONSUMER.CREATE.L.w {"stream_name":"L","config":{"durable_name":"w","ack_policy":"explicit","metadata":{"dead_letter_subject":"dead.w"}}}
 10069 STREAM.UPDATE.L {"name":"L","subjects":["dead.*"],"num_replicas":COPIES}
 0 STREAM.UPDATE.L {"name":"L","subjects":["dead.other"],"num_replicas":COPIES}
+0 STREAM.CREATE.M {"name":"M","storage":"memory","num_replicas":COPIES}
+10043 STREAM.MSG.DELETE.M {"seq":9}
 10038 STREAM.DELETE.S {"a":1}
 0 STREAM.DELETE.S { }
 10059 STREAM.DELETE.S
