@@ -166,6 +166,8 @@ impl<'a> StreamApi<'a> {
     ) -> Result<(), ApiError> {
         let (catalogue, account) = (cx.meta.planned(), &self.request.account);
         if cx.meta.planned().stream(account, stream).is_some() {
+            // As on a single server, an invalid configuration is reported first.
+            cx.engine.context(cx.now, cx.out).validate_stream(catalogue, account, &config)?;
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
 

@@ -55,6 +55,7 @@ const REQUESTS: &str = r#"
 10003 STREAM.RESTORE.T {}
 10025 STREAM.RESTORE.T nonsense
 10130 STREAM.RESTORE.S {"config":{"name":"S"}}
+10052 STREAM.RESTORE.S {"config":{"max_age":-1}}
 10185 !STREAM.RESTORE.R {"config":{"name":"R"}}
 0 CONSUMER.CREATE.S.c {"stream_name":"S",PAD"config":{"durable_name":"c","ack_policy":"explicit"}}
 10025 CONSUMER.CREATE.S.d nonsense

@@ -103,6 +103,19 @@ impl ShardContext<'_> {
         self.catalog.planner(account).create(Scope::Cluster(view), existing, requested, pedantic)
     }
 
+    /// Checks the configuration of a clustered stream, whether or not its name is free.
+    ///
+    /// # Errors
+    /// The first rule that it breaks.
+    pub fn validate_stream(
+        &self,
+        view: &dyn CatalogView,
+        account: &str,
+        requested: &StreamConfig,
+    ) -> Result<(), ApiError> {
+        self.catalog.planner(account).validate(Scope::Cluster(view), requested, false).map(drop)
+    }
+
     /// Plans an update of a clustered stream, and returns the new configuration.
     ///
     /// # Errors
