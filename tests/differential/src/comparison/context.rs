@@ -40,6 +40,11 @@ impl Context<'_> {
         calls.filter_map(|(_, seen)| seen["reply"][0]["body"]["error"]["err_code"].as_u64())
     }
 
+    /// Returns the codes with which the left and the right side have refused this step.
+    pub(super) fn error_codes(&self) -> [Option<u64>; 2] {
+        [self.left, self.right].map(|side| side["reply"][0]["body"]["error"]["err_code"].as_u64())
+    }
+
     /// Returns whether any step so far could purge.
     pub(super) fn has_purged(&self) -> bool {
         self.steps().any(Step::purges)

@@ -1391,6 +1391,129 @@ const TABLE: &[Deliberate] = &[
             (is_further || has_fewer) && !at.has("follower") && cx.has_reloaded_initial(at.asset())
         },
     },
+    Deliberate {
+        sentence: "The `Nats-Request-Info` of an import does not count towards `max_msg_size` or `max_bytes`",
+        effect: Effect::Diverges,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let config = cx.stream_config("A");
+            let bytes = cx.left["state"]["A"]["state"]["bytes"].as_i64();
+            let fits = match cx.error_codes() {
+                [None, Some(10054)] => published_size(cx.step)
+                    .is_some_and(|size| Some(size) <= config["max_msg_size"].as_u64()),
+                [None, Some(10077)] => {
+                    let [before, now, _] = cx.stream_numbers("A", "messages");
+                    cx.right["reply"][0]["body"]["error"]["description"] == "maximum bytes exceeded"
+                        && now > before
+                        && bytes <= config["max_bytes"].as_i64()
+                }
+                _ => false,
+            };
+            cx.is("publish") && cx.step.by == User::Guest && at.path == "reply/0/body/error" && fits
+        },
+    },
+    Deliberate {
+        sentence: "The `Nats-Rollup` that a schedule gets counts towards `max_msg_size`",
+        effect: Effect::Diverges,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let limit = cx.stream_config("A")["max_msg_size"].as_u64();
+            let room = limit
+                .zip(published_size(cx.step))
+                .and_then(|(limit, size)| limit.checked_sub(size));
+            cx.step.sends("Nats-Schedule")
+                && at.path == "reply/0/body/error"
+                && cx.error_codes() == [Some(10054), None]
+                && room.is_some_and(|room| room < "Nats-Rollup: sub\r\n".len() as u64)
+        },
+    },
+    Deliberate {
+        sentence: "An update of a work queue's consumer is refused for overlapping filters first",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let theirs = cx.right["reply"][0]["body"]["error"]["description"].as_str();
+            cx.creates_consumer()
+                && at.is_in_reply()
+                && at.has("/error/")
+                && cx.error_codes() == [Some(10100), Some(10012)]
+                && theirs.is_some_and(|text| text.ends_with("can not be updated"))
+        },
+    },
+    Deliberate {
+        sentence: "A consumer that a work queue has refused stays absent after a restart",
+        effect: Effect::Diverges,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let mut steps = cx.earlier.iter().zip(cx.history);
+            cx.is("restart")
+                && at.path.strip_prefix("state/") == Some(at.asset())
+                && at.left.is_none()
+                && cx.previous(at).is_none()
+                && steps.any(|(step, seen)| {
+                    let code = seen["reply"][0]["body"]["error"]["err_code"].as_u64();
+                    matches!(&step.action, Action::Consumer { on, .. } if on == at.asset())
+                        && matches!(code, Some(10099 | 10100))
+                })
+        },
+    },
+    Deliberate {
+        sentence: "A consumer inherits a `max_ack_pending` below -1 unchanged",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let limit = &cx.stream_config("A")["consumer_limits"]["max_ack_pending"];
+            at.path.ends_with("config/max_ack_pending")
+                && limit.as_i64().is_some_and(|limit| limit < -1)
+                && at.left.as_ref() == Some(limit)
+                && at.right == Some(json!(-1))
+        },
+    },
+    Deliberate {
+        sentence: "The reply to a stream's update counts all its consumers",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let Action::Stream { on, .. } = &cx.step.action else { return false };
+            let states = cx.right["state"].as_object().into_iter().flatten();
+            let consumers = states.filter(|(_, it)| it["stream_name"] == on.as_str());
+            let smaller = consumers.filter(|(_, it)| it["cluster"]["replicas"] != 2).count();
+            let missing = at.excess().and_then(|excess| usize::try_from(excess).ok());
+            cx.is("STREAM.UPDATE")
+                && at.is_in_reply()
+                && at.path.ends_with("state/consumer_count")
+                && missing.is_some_and(|missing| missing <= smaller)
+        },
+    },
+    Deliberate {
+        sentence: "The reply to a repeated creation of a stream has `leader_since`",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            cx.is("STREAM.CREATE")
+                && at.is_in_reply()
+                && at.path.ends_with("cluster/leader_since")
+                && at.right.is_none()
+                && cx.is_idle_update()
+        },
+    },
+    Deliberate {
+        sentence: "A source whose stream does not exist shows error 10059 at once",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let source = cx.holder_of(at, "/error");
+            let part = if at.path.starts_with("neighbour/") && source["external"].is_null() {
+                "neighbour"
+            } else {
+                "state"
+            };
+            at.has("/sources/")
+                && at.right.is_none()
+                && at.left.as_ref().is_some_and(|error| error["err_code"] == 10059)
+                && source["name"].as_str().is_some_and(|name| cx.right[part][name].is_null())
+        },
+    },
 ];
 
 /// Returns the deliberate difference that a mismatch is a case of. `before` has the places that
@@ -1425,6 +1548,16 @@ fn pulled<'a>(observation: &'a Value, list: &str) -> Option<Vec<&'a Value>> {
 /// Returns whether the step's pull request ended at a message that was too large for it.
 fn exceeds_max_bytes(observation: &Value) -> bool {
     observation["reply"].to_string().contains("Exceeds MaxBytes")
+}
+
+/// Returns the size of the header block and payload that a step publishes.
+fn published_size(step: &Step) -> Option<u64> {
+    let Action::Publish { payload, headers, .. } = &step.action else { return None };
+    let mut size = if headers.is_empty() { 0 } else { "NATS/1.0\r\n\r\n".len() };
+    for (name, value) in headers {
+        size += name.len() + value.as_str()?.len() + ": \r\n".len();
+    }
+    u64::try_from(size + payload.len()).ok()
 }
 
 fn filters(config: &Value) -> &Value {

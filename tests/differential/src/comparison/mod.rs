@@ -128,6 +128,12 @@ impl Mismatch {
         self.left.as_ref()?.as_i64()?.checked_sub(self.right.as_ref()?.as_i64()?)
     }
 
+    /// Returns whether this is in the step's reply, or in an audit advisory's copy of it.
+    fn is_in_reply(&self) -> bool {
+        self.path.starts_with("reply/")
+            || (self.asset() == "ADVISORY.API" && self.has("/response/"))
+    }
+
     /// Returns whether the path names a consumer.
     fn is_about(&self, consumer: &str) -> bool {
         self.path.split('/').any(|part| part.rsplit_once('.').is_some_and(|(_, it)| it == consumer))
