@@ -55,6 +55,7 @@ const REQUESTS: &str = r#"
 10003 STREAM.RESTORE.T {}
 10025 STREAM.RESTORE.T nonsense
 10130 STREAM.RESTORE.S {"config":{"name":"S"}}
+10052 STREAM.RESTORE.S {"config":{"max_age":-1}}
 10185 !STREAM.RESTORE.R {"config":{"name":"R"}}
 0 CONSUMER.CREATE.S.c {"stream_name":"S",PAD"config":{"durable_name":"c","ack_policy":"explicit"}}
 10025 CONSUMER.CREATE.S.d nonsense
@@ -80,6 +81,8 @@ const REQUESTS: &str = r#"
 0 CONSUMER.CREATE.L.w {"stream_name":"L","config":{"durable_name":"w","ack_policy":"explicit","metadata":{"dead_letter_subject":"dead.w"}}}
 10069 STREAM.UPDATE.L {"name":"L","subjects":["dead.*"],"num_replicas":COPIES}
 0 STREAM.UPDATE.L {"name":"L","subjects":["dead.other"],"num_replicas":COPIES}
+0 STREAM.CREATE.M {"name":"M","storage":"memory","num_replicas":COPIES}
+10043 STREAM.MSG.DELETE.M {"seq":9}
 10038 STREAM.DELETE.S {"a":1}
 0 STREAM.DELETE.S { }
 10059 STREAM.DELETE.S
