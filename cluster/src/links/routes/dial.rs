@@ -20,6 +20,9 @@ const BETWEEN_ATTEMPTS_MAX: Duration = Duration::from_secs(30);
 /// A lost connection is made again after a random part of this, so that two servers that lost it do
 /// not dial at once.
 const AFTER_LOSS: Duration = Duration::from_millis(100);
+/// The delay before the other addresses of a host name are dialed. They may lead to the same server,
+/// and dials that compete for the slots of its pool close connections that already carry messages.
+const BEFORE_OTHER_ADDRESSES: Duration = Duration::from_millis(500);
 
 /// How long a lost server that is not configured is redialed.
 const LOOKED_FOR: Duration = Duration::from_secs(600);
@@ -225,9 +228,11 @@ impl Routes {
                 || self.remotes.values().any(|it| super::gossip::address(&it.info) == address);
             if !is_known {
                 self.add_target(Endpoint { address, user: user.clone() }, false, OVERRIDE);
+                if let Some(mut added) = self.targets.last_entry() {
+                    added.get_mut().attempt.not_before = now + BEFORE_OTHER_ADDRESSES;
+                }
             }
         }
-        self.dial_missing(now);
     }
 
     /// Records that a dial could not connect.

@@ -303,3 +303,25 @@ fn a_lost_server_of_another_cluster_is_redialed_only_if_it_is_configured() {
         assert_eq!(routes.missing().len(), usize::from(redials), "{explicit}, {foreign}");
     }
 }
+
+#[test]
+fn the_other_addresses_of_a_name_do_not_compete_with_the_first() {
+    let dials = |routes: &mut Routes| -> Vec<(Dial, String)> {
+        let dial_of = |effect| match effect {
+            Effect::Dial(dial, endpoint) => Some((dial, endpoint.address)),
+            _ => None,
+        };
+        routes.take_effects().into_iter().filter_map(dial_of).collect()
+    };
+    let mut routes = Routes::new(settings("A"), 1);
+    routes.set_routes(vec![Endpoint { address: "nats:6222".to_owned(), user: None }], NOW);
+    let (first, _) = dials(&mut routes).remove(0);
+
+    routes.resolved(&first, vec!["10.0.0.3:6222".to_owned()], NOW);
+    routes.tick(NOW);
+    assert!(dials(&mut routes).is_empty());
+
+    let due = routes.deadline().expect("a dial is scheduled");
+    routes.tick(due);
+    assert_eq!(dials(&mut routes)[0].1, "10.0.0.3:6222");
+}
