@@ -191,6 +191,13 @@ impl Stream {
             return Err(ErrorKind::MessageTtlDisabled.into());
         }
 
+        // The retry of a stored message expects a sequence that this message has outdated. As in
+        // the Go server, only a replicated stream recognises it first.
+        let mut id = given(fields.message_id).filter(|_| self.config.mirror.is_none());
+        if let Some(id) = id.take_if(|_| self.is_replicated()) {
+            self.check_message_id(id, now)?;
+        }
+
         let expected = rules::expected_last_of_subject(&fields, &proposal.subject)?;
         if let Some((expected, subject)) = expected {
             self.check_last_of_subject(expected, subject)?;
@@ -216,9 +223,7 @@ impl Stream {
         }
 
         rules::check_stream_source(&fields, trusted)?;
-        if let Some(id) = given(fields.message_id)
-            && self.config.mirror.is_none()
-        {
+        if let Some(id) = id {
             self.check_message_id(id, now)?;
         }
         self.check_last_message_id(&fields, now)?;

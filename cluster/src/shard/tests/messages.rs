@@ -37,6 +37,21 @@ fn last_on(cluster: &mut TestCluster, subject: &str) -> Incoming {
 }
 
 #[test]
+fn a_retry_with_an_outdated_expectation_is_a_duplicate_under_every_leader() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    assert_has!(cluster.send("s.a", "Nats-Msg-Id: 1", "0"), { "seq": 1 });
+    for leader in 0..3 {
+        cluster.make_leader("S", leader);
+        for (last, code) in [("Sequence", 10071), ("Subject-Sequence", 10071), ("Msg-Id", 10070)] {
+            let header = |id: u64| format!("Nats-Msg-Id: {id}\r\nNats-Expected-Last-{last}: 0");
+            assert_has!(cluster.send("s.a", &header(1), "x"), { "seq": 1, "duplicate": true });
+            assert_eq!(error_code(&cluster.send("s.a", &header(2), "x")), code);
+        }
+    }
+    assert_eq!(cluster.content("S"), ["0"]);
+}
+
+#[test]
 fn a_replicated_stream_enforces_its_limits() {
     let mut cluster = TestCluster::with_stream(
         json!({ "discard": "new", "max_msg_size": 40, "max_msgs": 2, "max_age": 9 * SECOND }),

@@ -2,8 +2,8 @@
 //!
 //! A check reads the store. A message whose check depends on a proposal in flight waits in a queue
 //! until that proposal is applied, and so do the messages behind it. Most messages depend on none.
-//! The Go server refuses such messages (10158, 10164); here the publisher gets the reply that an
-//! unreplicated stream would give.
+//! The Go server refuses such messages (10158, 10164); here the publisher gets the reply that it
+//! would get with nothing in flight.
 
 use super::{BatchPosition, Change, ReplicatedMessage, StoreRules, Verdict};
 use crate::api::error::{ApiError, ErrorKind};

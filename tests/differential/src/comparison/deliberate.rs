@@ -1173,6 +1173,16 @@ const TABLE: &[Deliberate] = &[
         applies: |cx, at| cx.is("publish") && at.has("reply/0/body/error/"),
     },
     Deliberate {
+        sentence: "A replicated stream recognises a duplicate before it checks expected sequences",
+        effect: Effect::Shows,
+        modes: &[Mode::Replicas],
+        applies: |cx, at| {
+            cx.is("publish")
+                && at.path == "reply/0/body/error"
+                && cx.right["reply"][0]["body"]["duplicate"] == true
+        },
+    },
+    Deliberate {
         sentence: "The status that ends a pull request follows its messages",
         effect: Effect::Shows,
         modes: &[Mode::GoCluster],
