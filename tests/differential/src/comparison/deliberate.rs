@@ -1183,6 +1183,26 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "A restored consumer has no advisory of its creation",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| cx.is("backup") && at.has("CONSUMER.CREATED") && at.left.is_none(),
+    },
+    Deliberate {
+        sentence: "A replicated stream in memory starts anew after a restart of all its servers",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let is_first = at.path == "state/A/state/first_seq"
+                && at.left == Some(0.into())
+                && at.right == Some(1.into());
+            let is_repeated = at.has("CONSUMER.CREATED.A.") && at.right.is_none();
+            cx.is("restart")
+                && cx.stream_config("A")["storage"] == "memory"
+                && (is_first || is_repeated)
+        },
+    },
+    Deliberate {
         sentence: "The status that ends a pull request follows its messages",
         effect: Effect::Shows,
         modes: &[Mode::GoCluster],
