@@ -1173,6 +1173,36 @@ const TABLE: &[Deliberate] = &[
         applies: |cx, at| cx.is("publish") && at.has("reply/0/body/error/"),
     },
     Deliberate {
+        sentence: "A replicated stream recognises a duplicate before it checks expected sequences",
+        effect: Effect::Shows,
+        modes: &[Mode::Replicas],
+        applies: |cx, at| {
+            cx.is("publish")
+                && at.path == "reply/0/body/error"
+                && cx.right["reply"][0]["body"]["duplicate"] == true
+        },
+    },
+    Deliberate {
+        sentence: "A restored consumer has no advisory of its creation",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| cx.is("backup") && at.has("CONSUMER.CREATED") && at.left.is_none(),
+    },
+    Deliberate {
+        sentence: "A replicated stream in memory starts anew after a restart of all its servers",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let is_first = at.path == "state/A/state/first_seq"
+                && at.left == Some(0.into())
+                && at.right == Some(1.into());
+            let is_repeated = at.has("CONSUMER.CREATED.A.") && at.right.is_none();
+            cx.is("restart")
+                && cx.stream_config("A")["storage"] == "memory"
+                && (is_first || is_repeated)
+        },
+    },
+    Deliberate {
         sentence: "The status that ends a pull request follows its messages",
         effect: Effect::Shows,
         modes: &[Mode::GoCluster],
