@@ -126,3 +126,28 @@ fn the_limits_of_all_accounts_may_exceed_what_one_server_has() {
     let cluster = Cluster::start_with(Layout { accounts, jetstream, ..Layout::of(3) });
     cluster.client(0).create_stream(json!({ "name": "S", "max_bytes": 500 << 20 }));
 }
+
+/// The next message went to nobody, and a consumer without acknowledgements missed it.
+#[test]
+fn a_pull_through_an_import_ends_when_its_client_leaves_another_server() {
+    let cluster =
+        Cluster::start_with(Layout { accounts: THREE_ACCOUNTS.to_owned(), ..Layout::of(3) });
+    let mut owner = cluster.client(0);
+    owner.create_stream(json!({ "name": "S" }));
+    owner.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "none" }));
+    let leader = cluster.consumer_leader("S", "c");
+    let entry = cluster.other_than(&[leader]);
+    let next = "$JS.API.CONSUMER.MSG.NEXT.S.c";
+
+    let mut guest = cluster.client_as(entry, "guest");
+    guest.subscribe("work");
+    cluster.wait_for_interest(entry, "GUEST", "work");
+    cluster.wait_for_interest(leader, "A", next);
+    guest.send(next, "work", &[], b"1");
+    owner.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 1 }));
+
+    drop(guest);
+    owner.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 0 }));
+    owner.publish("S", "job");
+    assert_eq!(owner.fetch("S", "c").text(), "job");
+}

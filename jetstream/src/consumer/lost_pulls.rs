@@ -29,7 +29,7 @@ const MAX_CHECKS: u8 = 120;
 /// The reply subjects of one consumer: twice the default `max_waiting`.
 const MAX_LOST: usize = 1_024;
 /// Longer than the inboxes of client libraries.
-const MAX_REPLY_BYTES: usize = 256;
+pub(super) const MAX_REPLY_BYTES: usize = 256;
 
 /// The lost requests with one reply subject.
 #[derive(Default)]
@@ -210,7 +210,7 @@ impl Consumer {
 }
 
 /// Identifies the inbox of a request's client. A service import gives each request a new reply
-/// subject, and puts a hash of the original one into its header.
+/// subject, and puts the original one into its header.
 fn inbox_of(reply: &Bytes, header: &[u8]) -> Bytes {
     #[derive(Deserialize)]
     struct RequestInfo {

@@ -41,6 +41,7 @@ mod dead_letters;
 mod delivery;
 mod findings;
 mod flow_control;
+mod imported_inbox;
 mod inactivity;
 mod lifetime;
 mod lost_pulls;
@@ -119,6 +120,16 @@ pub trait ReplyInterest {
     /// Whether `subject` has interest in the consumer's account. The reply subject of a recent
     /// request from another cluster has, even if the interest itself is still on its way.
     fn has_interest(&self, subject: &[u8]) -> bool;
+
+    /// Whether `account` imports a service of the consumer's account.
+    fn is_importer(&self, _account: &str) -> bool {
+        false
+    }
+
+    /// Whether `subject` has interest in such an account.
+    fn has_interest_in(&self, _account: &str, _subject: &[u8]) -> bool {
+        false
+    }
 
     /// Whether the server has queued so much for a subscriber of `subject` that deliveries to it
     /// must wait.

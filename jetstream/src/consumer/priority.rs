@@ -129,7 +129,7 @@ impl Consumer {
             // A client that was about to be pinned is not: it cannot take the message.
             return Some(Verdict::End(Some("409 Message Size Exceeds MaxBytes")));
         }
-        if !turn.interest.has_interest(&request.reply) {
+        if !request.has_interest(turn.interest) {
             return Some(Verdict::End(None));
         }
         // A lone request is at the front, which each turn checks at its start.

@@ -1,5 +1,6 @@
 //! Handling of pull requests.
 
+use super::imported_inbox::ImportedInbox;
 use super::pull_request::PullRequest;
 use super::subjects::next_subscription;
 use super::unserved::LOST_PULL;
@@ -97,6 +98,7 @@ impl Consumer {
             (!request.heartbeat.is_zero()).then(|| now.saturating_add(request.heartbeat));
         let waiting = WaitingRequest {
             reply: Bytes::copy_from_slice(reply),
+            inbox: ImportedInbox::of(reply, header, turn.interest),
             remaining: request.batch,
             delivered: 0,
             bytes: request.max_bytes.max(0),
@@ -240,7 +242,10 @@ impl Consumer {
 
         let mut dropped = Vec::new();
         pull.waiting.retain(|request| {
-            let has_interest = interest.has_interest(&request.reply);
+            if let Some(inbox) = &mut request.inbox {
+                inbox.look_up(interest, now.saturating_since(request.received));
+            }
+            let has_interest = request.has_interest(interest);
             if !has_interest {
                 // Also if it ends below, because that status is lost.
                 dropped.push(request.open_pull());

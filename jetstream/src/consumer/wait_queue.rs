@@ -4,8 +4,9 @@
 //! goes to the end; with priorities, to the end of those that rank alike. The number of requests
 //! is bounded by the consumer's `max_waiting`.
 
+use super::imported_inbox::ImportedInbox;
 use super::pull_request::PriorityRequest;
-use super::{OpenPull, Wanted};
+use super::{OpenPull, ReplyInterest, Wanted};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -22,6 +23,8 @@ const MAX_WAITING_BYTES: u32 = 4 << 20;
 pub(super) struct WaitingRequest {
     /// Where messages go.
     pub(super) reply: Bytes,
+    /// Where they go from there, if the request has come through an import.
+    pub(super) inbox: Option<Box<ImportedInbox>>,
     /// Messages still wanted.
     pub(super) remaining: i64,
     /// Messages delivered.
@@ -46,7 +49,14 @@ impl WaitingRequest {
     /// The bytes whose number its client chooses.
     fn size(&self) -> u32 {
         let group = self.priority.as_ref().map_or(0, |it| it.group.len());
-        u32::try_from(self.reply.len() + group).unwrap_or(MAX_WAITING_BYTES)
+        let inbox = self.inbox.as_ref().map_or(0, |it| it.size());
+        u32::try_from(self.reply.len() + group + inbox).unwrap_or(MAX_WAITING_BYTES)
+    }
+
+    /// Whether its client still subscribes.
+    pub(super) fn has_interest(&self, interest: &dyn ReplyInterest) -> bool {
+        interest.has_interest(&self.reply)
+            && !self.inbox.as_ref().is_some_and(|inbox| inbox.is_closed(interest))
     }
 
     /// Where it ranks: requests without a group come last.
@@ -68,7 +78,8 @@ impl WaitingRequest {
 
     /// The first moment at which something is due.
     fn deadline(&self) -> Option<Timestamp> {
-        self.expires.into_iter().chain(self.next_heartbeat).min()
+        let recheck = self.inbox.as_ref().and_then(|inbox| inbox.deadline(self.received));
+        self.expires.into_iter().chain(self.next_heartbeat).chain(recheck).min()
     }
 
     /// The id of the pin it was given, empty for none.
@@ -284,6 +295,7 @@ mod tests {
 
     fn request(reply: &'static str, remaining: i64, priority: Option<i64>) -> WaitingRequest {
         WaitingRequest {
+            inbox: None,
             reply: Bytes::from_static(reply.as_bytes()),
             remaining,
             delivered: 0,

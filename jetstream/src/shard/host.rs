@@ -165,6 +165,11 @@ pub trait Host {
     /// [backed up](Host::is_backed_up). So callers need only bound the number of their calls.
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool;
 
+    /// Whether one account imports any service of another.
+    fn imports_service_of(&self, _importer: &str, _exporter: &str) -> bool {
+        false
+    }
+
     /// Whether somebody subscribes to exactly this subject, as the leader of a consumer does to
     /// that of its pull requests.
     fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {

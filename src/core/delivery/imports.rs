@@ -20,7 +20,6 @@ use jetstream::consumer::subjects::is_pull;
 use jetstream::headers::RELAYED_TO_SYSTEM;
 use jetstream::reserved::{Sender, is_jetstream_request, is_reserved_destination};
 use jetstream::stream::Reach;
-use jetstream::stream::sourcing::names::short_hash;
 use parser::compat::json_write;
 use parser::headers;
 use parser::mqtt::QoS;
@@ -254,15 +253,12 @@ impl Fanout {
         };
 
         let mut info = self.request_info(import, origin);
+        // A stream reads a fast batch's state from the reply subject; a consumer checks its interest.
         if let Some(info) = &mut info
             && self.hops.is_empty()
+            && (message.reply.ends_with(FAST_BATCH_SUFFIX) || is_pull(&subject))
         {
-            if message.reply.ends_with(FAST_BATCH_SUFFIX) {
-                info.reply = String::from_utf8_lossy(message.reply).into_owned();
-            } else if is_pull(&subject) {
-                // A consumer recognises a client by its inbox, whose name it need not learn.
-                info.reply = short_hash(&String::from_utf8_lossy(message.reply));
-            }
+            info.reply = String::from_utf8_lossy(message.reply).into_owned();
         }
 
         if let Some(imports) = reached_services(import, &importer, message) {

@@ -47,8 +47,7 @@ pub struct ClientInfo {
     client_type: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]
     client_id: String,
-    /// The requestor's own reply subject, where a service has to know it; a hash of it for a pull
-    /// request.
+    /// The requestor's own reply subject, where a service has to know it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reply: String,
     /// The imported subjects, for a message whose headers [reach](jetstream::stream::Reach) beyond

@@ -13,7 +13,7 @@ use crate::core::internal::{
     Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Takes, Watch,
 };
 use crate::core::server::ServerCore;
-use crate::core::subscription::Subscription;
+use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Matches;
 use ahash::RandomState;
 use bytes::Bytes;
@@ -357,6 +357,13 @@ impl Host for Driver<'_> {
                 found.is_some_and(|found| may_have_interest(&found))
             }
         }
+    }
+
+    fn imports_service_of(&self, importer: &str, exporter: &str) -> bool {
+        let Some(importer) = self.publisher.server().account(importer) else { return false };
+        importer.service_imports().iter().any(
+            |import| matches!(&import.to, Destination::Service(it) if it.exporter.name == exporter),
+        )
     }
 
     fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {

@@ -41,6 +41,14 @@ impl ReplyInterest for Listeners<'_> {
         self.out.has_interest(self.account, subject)
     }
 
+    fn is_importer(&self, account: &str) -> bool {
+        self.out.imports_service_of(account, self.account)
+    }
+
+    fn has_interest_in(&self, account: &str, subject: &[u8]) -> bool {
+        self.out.has_interest(account, subject)
+    }
+
     fn is_backed_up(&self, subject: &[u8]) -> bool {
         self.out.is_backed_up(self.account, subject)
     }
