@@ -140,10 +140,10 @@ fn a_pull_through_an_import_ends_when_its_client_leaves_another_server() {
     let next = "$JS.API.CONSUMER.MSG.NEXT.S.c";
 
     let mut guest = cluster.client_as(entry, "guest");
-    guest.subscribe("work");
-    cluster.wait_for_interest(entry, "GUEST", "work");
+    guest.subscribe("_INBOX.work");
+    cluster.wait_for_interest(entry, "GUEST", "_INBOX.work");
     cluster.wait_for_interest(leader, "A", next);
-    guest.send(next, "work", &[], b"1");
+    guest.send(next, "_INBOX.work", &[], b"1");
     owner.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 1 }));
 
     drop(guest);

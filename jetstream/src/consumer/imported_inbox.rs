@@ -14,6 +14,8 @@ use std::time::Duration;
 
 /// The prefix of the reply subjects that imports make. Clients may not use it.
 const IMPORT_REPLY_PREFIX: &[u8] = b"_R_.";
+/// The prefix of client libraries' inboxes. The rest is random.
+const INBOX_PREFIX: &str = "_INBOX";
 /// How long after its request an inbox without interest is looked up again.
 const RECHECK_AFTER: Duration = Duration::from_millis(100);
 
@@ -39,7 +41,8 @@ enum Seen {
 impl ImportedInbox {
     /// Returns the inbox of a request that has come through an import.
     ///
-    /// A leafnode can forge the header, so it may only name an account that imports from this one.
+    /// A leafnode can forge the header, to watch the subscriptions of another account. So it may
+    /// only name an importer, and a subject that cannot be guessed.
     pub(super) fn of(
         reply: &[u8],
         header: &[u8],
@@ -51,6 +54,7 @@ impl ImportedInbox {
         let json = headers::value(header, headers::REQUEST_INFO)?;
         let mut inbox: ImportedInbox = serde_json::from_slice(json).ok()?;
         if inbox.subject.len() > super::lost_pulls::MAX_REPLY_BYTES
+            || !inbox.subject.starts_with(INBOX_PREFIX)
             || !interest.is_importer(&inbox.account)
         {
             return None;
@@ -61,7 +65,7 @@ impl ImportedInbox {
 
     /// Records whether the inbox is open, `age` after its request arrived.
     pub(super) fn look_up(&mut self, interest: &dyn ReplyInterest, age: Duration) {
-        if self.seen == Seen::Open || self.has_interest(interest) {
+        if self.seen == Seen::Open || self.has_interest(interest) == Some(true) {
             self.seen = Seen::Open;
         } else if age >= RECHECK_AFTER {
             self.seen = Seen::NotAtRecheck;
@@ -74,7 +78,7 @@ impl ImportedInbox {
     }
 
     pub(super) fn is_closed(&self, interest: &dyn ReplyInterest) -> bool {
-        self.seen == Seen::Open && !self.has_interest(interest)
+        self.seen == Seen::Open && self.has_interest(interest) == Some(false)
     }
 
     /// The bytes of its names.
@@ -82,7 +86,7 @@ impl ImportedInbox {
         self.account.len() + self.subject.len()
     }
 
-    fn has_interest(&self, interest: &dyn ReplyInterest) -> bool {
+    fn has_interest(&self, interest: &dyn ReplyInterest) -> Option<bool> {
         interest.has_interest_in(&self.account, self.subject.as_bytes())
     }
 }
@@ -103,29 +107,38 @@ mod tests {
             account == "B"
         }
 
-        fn has_interest_in(&self, _: &str, subject: &[u8]) -> bool {
-            self.0 && subject == b"inbox"
+        fn has_interest_in(&self, _: &str, _: &[u8]) -> Option<bool> {
+            Some(self.0)
         }
     }
 
-    fn inbox(reply: &str, account: &str, is_open: bool) -> Option<Box<ImportedInbox>> {
+    fn inbox(
+        reply: &str,
+        account: &str,
+        subject: &str,
+        is_open: bool,
+    ) -> Option<Box<ImportedInbox>> {
         let mut header = Vec::new();
-        let info = format!(r#"{{"acc":"{account}","rtt":1,"reply":"inbox"}}"#);
+        let info = format!(r#"{{"acc":"{account}","rtt":1,"reply":"{subject}"}}"#);
         headers::append(&mut header, headers::REQUEST_INFO, &info);
         ImportedInbox::of(reply.as_bytes(), &header, &Importer(is_open))
     }
 
     #[test]
     fn only_an_import_can_name_an_inbox_and_only_that_of_an_importer() {
-        assert!(inbox("_R_.a.b", "B", true).is_some_and(|it| it.is_closed(&Importer(false))));
-        assert_eq!(inbox("_R_.a.b", "C", true), None);
-        assert_eq!(inbox("own", "B", true), None);
+        assert!(
+            inbox("_R_.a.b", "B", "_INBOX.x", true)
+                .is_some_and(|it| it.is_closed(&Importer(false)))
+        );
+        assert_eq!(inbox("_R_.a.b", "C", "_INBOX.x", true), None);
+        assert_eq!(inbox("_R_.a.b", "B", "device.7", true), None);
+        assert_eq!(inbox("own", "B", "_INBOX.x", true), None);
     }
 
     #[test]
     fn an_inbox_is_closed_only_after_it_was_open() {
         for opens_late in [false, true] {
-            let mut inbox = inbox("_R_.a.b", "B", false).expect("an importer");
+            let mut inbox = inbox("_R_.a.b", "B", "_INBOX.x", false).expect("an importer");
             assert!(inbox.deadline(Timestamp::default()).is_some());
 
             inbox.look_up(&Importer(opens_late), RECHECK_AFTER);

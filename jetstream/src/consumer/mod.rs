@@ -126,9 +126,9 @@ pub trait ReplyInterest {
         false
     }
 
-    /// Whether `subject` has interest in such an account.
-    fn has_interest_in(&self, _account: &str, _subject: &[u8]) -> bool {
-        false
+    /// Whether `subject` has interest in such an account; `None` if that is not known.
+    fn has_interest_in(&self, _account: &str, _subject: &[u8]) -> Option<bool> {
+        None
     }
 
     /// Whether the server has queued so much for a subscriber of `subject` that deliveries to it

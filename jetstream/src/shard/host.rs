@@ -165,7 +165,12 @@ pub trait Host {
     /// [backed up](Host::is_backed_up). So callers need only bound the number of their calls.
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool;
 
-    /// Whether one account imports any service of another.
+    /// Like [`Host::has_interest`], but `None` once the account's lookups have used up the turn.
+    fn look_up_interest(&self, account: &str, subject: &[u8]) -> Option<bool> {
+        Some(self.has_interest(account, subject))
+    }
+
+    /// Whether one account is known to import any service of another.
     fn imports_service_of(&self, _importer: &str, _exporter: &str) -> bool {
         false
     }

@@ -14,7 +14,7 @@ use crate::core::internal::{
 };
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
-use ::sublist::Matches;
+use ::sublist::{Matches, steps};
 use ahash::RandomState;
 use bytes::Bytes;
 use jetstream::api::subjects::is_served_by_asset;
@@ -341,29 +341,36 @@ impl Host for Driver<'_> {
     }
 
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
-        let may_have_interest = |found: &Account| {
+        self.look_up_interest(account, subject).unwrap_or(true)
+    }
+
+    fn look_up_interest(&self, account: &str, subject: &[u8]) -> Option<bool> {
+        let look_up = |found: &Account| {
             // A pull consumer asks this for every message that it delivers. The API's own
             // subscription matches a direct get, but does not answer it.
             let lookup = || {
                 (!is_served_by_asset(subject) && self.publisher.knows_listener(found, subject))
                     || has_interest(found, subject)
             };
-            self.subscriptions.budget.look_up(found, lookup).unwrap_or(true)
+            self.subscriptions.budget.look_up(found, lookup)
         };
         match self.subscriptions.accounts.get(account) {
-            Some(found) => may_have_interest(found),
+            Some(found) => look_up(found),
             None => {
                 let found = self.publisher.server().account(account);
-                found.is_some_and(|found| may_have_interest(&found))
+                found.map_or(Some(false), |found| look_up(&found))
             }
         }
     }
 
     fn imports_service_of(&self, importer: &str, exporter: &str) -> bool {
         let Some(importer) = self.publisher.server().account(importer) else { return false };
-        importer.service_imports().iter().any(
-            |import| matches!(&import.to, Destination::Service(it) if it.exporter.name == exporter),
-        )
+        let is_of_exporter = |import: &Arc<Subscription>| {
+            steps::add(1);
+            matches!(&import.to, Destination::Service(it) if it.exporter.name == exporter)
+        };
+        let lookup = || importer.service_imports().iter().any(is_of_exporter);
+        self.subscriptions.budget.look_up(&importer, lookup) == Some(true)
     }
 
     fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {

@@ -45,8 +45,8 @@ impl ReplyInterest for Listeners<'_> {
         self.out.imports_service_of(account, self.account)
     }
 
-    fn has_interest_in(&self, account: &str, subject: &[u8]) -> bool {
-        self.out.has_interest(account, subject)
+    fn has_interest_in(&self, account: &str, subject: &[u8]) -> Option<bool> {
+        self.out.look_up_interest(account, subject)
     }
 
     fn is_backed_up(&self, subject: &[u8]) -> bool {
