@@ -1273,6 +1273,17 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "Another server than an importer's notices the end of its pull subscription only if that begins with `_INBOX`",
+        effect: Effect::Diverges,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            cx.is("unsubscribe")
+                && cx.step.by == User::Guest
+                && at.has("num_waiting")
+                && at.is_left_ahead()
+        },
+    },
+    Deliberate {
         sentence: "An update of a consumer has no advisory",
         effect: Effect::Shows,
         modes: &[Mode::GoCluster],
