@@ -1,6 +1,7 @@
 //! The differences that are meant. Each quotes docs/compatibility.md, and is counted in the report.
 //! In the modes with the Go server, ours is the left side.
 
+use super::context::number;
 use super::redeliveries::ends_any_pull_by_size;
 use super::{Context, Mismatch};
 use crate::mode::Mode;
@@ -1370,6 +1371,77 @@ const TABLE: &[Deliberate] = &[
                 && at.asset() == "ADVISORY.API"
                 && at.right.is_none()
                 && at.left.as_ref().is_some_and(is_update)
+        },
+    },
+    Deliberate {
+        sentence: "A restore does not repeat a push consumer's deliveries",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let before = cx.history.last().map_or(&Value::Null, |it| &it["state"]["A.P"]);
+            let last = before["delivered"]["stream_seq"].as_u64();
+            let is_repeated = |message: &Value| {
+                number(&message["reply_to"]["stream_seq"]).is_some_and(|it| Some(it) <= last)
+            };
+            let theirs = cx.right["messages"]["Owner push.A.P"].as_array();
+            cx.is("backup")
+                && at.left.is_none()
+                && (at.path == "state/A.P/delivered/last_active"
+                    || at.path == "messages/Owner push.A.P")
+                && theirs.is_some_and(|it| it.iter().all(is_repeated))
+        },
+    },
+    Deliberate {
+        sentence: "Expired messages do not move a replicated consumer's `delivered.stream_seq`",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            cx.step.sends("max_age")
+                && at.has("delivered/stream_seq")
+                && !at.is_left_ahead()
+                && cx.previous(at) == at.left.as_ref()
+                && at.right.as_ref().and_then(Value::as_u64)
+                    < cx.stream_numbers("A", "first_seq")[1]
+        },
+    },
+    Deliberate {
+        sentence: "A consumer that is scaled down to one replica can lose its `last_active`",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            cx.creates_consumer()
+                && cx.step.sends("num_replicas")
+                && at.path.ends_with("/last_active")
+                && at.left.is_none()
+                && cx.config(at)["num_replicas"] == 1
+        },
+    },
+    Deliberate {
+        sentence: "A pause has one advisory",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let Some(name) = at.asset().strip_prefix("ADVISORY.CONSUMER.PAUSE.") else {
+                return false;
+            };
+            let before = cx.history.last().map(|it| &it["state"][name]);
+            (cx.creates_consumer() || (cx.is("CONSUMER.PAUSE") && at.path.ends_with("/1")))
+                && at.left.is_none()
+                && before.is_some_and(|it| it.is_object() && it["cluster"]["replicas"].is_null())
+        },
+    },
+    Deliberate {
+        sentence: "The reply to a change to `limits` retention can show `cluster.desired`",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            cx.is("STREAM.UPDATE")
+                && cx.step.sends("retention")
+                && at.is_in_reply()
+                && at.path.ends_with("cluster/desired")
+                && at.right.is_none()
+                && cx.left["reply"][0]["body"]["config"]["retention"] == "limits"
+                && !cx.is_idle_update()
         },
     },
     Deliberate {
