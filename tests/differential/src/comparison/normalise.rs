@@ -1,7 +1,7 @@
 //! Replaces what differs between two runs of the *same* server: times, random ids, and which server
 //! leads. A replaced value still shows whether it was there, and whether it was zero.
 //!
-//! What differs between the sides does not belong here, but in `deliberate.rs`.
+//! What differs between the sides does not belong here, but in `deliberate/`.
 
 use crate::execution::Message;
 use crate::mode::Mode;
