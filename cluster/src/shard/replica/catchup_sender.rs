@@ -120,9 +120,11 @@ impl CatchupSenders {
         let wanted = StreamSequence::new(request.last_seq);
         let mut last = (stored >= Some(wanted) && applied >= request.min_applied).then_some(wanted);
         if is_direct && !is_repair {
-            // After a power loss, only the leader's store is fit to be copied.
-            let is_fit = !replica.recovers_from_loss();
+            let is_fit = stream.is_some_and(|stream| replica.is_fit_to_copy(stream));
             last = last.or_else(|| replica.fetched_part(&request, cx)).filter(|_| is_fit);
+        } else if is_repair && replica.recovers_from_loss() {
+            // The damaged peer may be unfit to copy, so its repair cannot wait for this catch-up.
+            last = last.or_else(|| replica.fetched_part(&request, cx));
         }
         // The replica asks again.
         let Some(last) = last else {

@@ -12,6 +12,7 @@
 //! A tail that no log may have is [saved](SavedTail) before the store is cut.
 
 use super::StreamReplica;
+use super::catchup::CatchUp;
 use crate::entries::stream::{LOSS_NOTICE, StreamOp, encode_all};
 use crate::raft::storage::MAX_UNSYNCED_OPERATIONS;
 use crate::raft::types::Term;
@@ -92,6 +93,14 @@ impl StreamReplica {
     /// Whether a power loss may have left the replica different from its leader.
     pub(crate) fn recovers_from_loss(&self) -> bool {
         self.loss.is_pending()
+    }
+
+    /// Whether a peer may catch up from this replica while it does not lead. After a power loss, a
+    /// copy would lack both the tail and what that has replaced. Without such a tail, a replica
+    /// under repair must serve: it cannot lead, and waits for that peer.
+    pub(crate) fn is_fit_to_copy(&self, stream: &Stream) -> bool {
+        let awaits_repair = self.progress.catch_up.as_ref().is_some_and(CatchUp::is_repair);
+        !self.recovers_from_loss() || (awaits_repair && !stream.replaces_messages())
     }
 
     fn saved_tail(&self, cx: &ClusterContext<'_>) -> SavedTail {
