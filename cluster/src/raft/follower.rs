@@ -59,6 +59,8 @@ struct CatchUp {
     inbox: Inbox,
     /// The last entry that the leader was seen to have.
     target: Index,
+    /// The last entry received that connects to the log; at first, the one the request named.
+    reached: Index,
     /// Bytes received since the request.
     received: usize,
     /// When the catch-up last made progress.
@@ -315,6 +317,9 @@ impl Raft {
         // The log is known to match the leader's only up to `end`.
         let commit = record.entry.commit.min(end);
         self.commit_to(commit, effects);
+        if let Role::Follower(Follower { catch_up: Some(catch_up), .. }) = &mut self.role {
+            catch_up.reached = catch_up.reached.max(end);
+        }
         if caught_up {
             return;
         }
@@ -473,8 +478,13 @@ impl Raft {
         follower.stop_catch_up(effects);
         let inbox = inbox("$NRG.CR.", &mut self.random);
         effects.events.push(Event::Subscribe(inbox.clone()));
-        follower.catch_up =
-            Some(CatchUp { inbox: inbox.clone(), target, received: 0, progress: now });
+        follower.catch_up = Some(CatchUp {
+            inbox: inbox.clone(),
+            target,
+            reached: last.index,
+            received: 0,
+            progress: now,
+        });
         follower.gap = None;
         let response = decline(last, self.id);
         let reply = Some(inbox);
@@ -487,7 +497,8 @@ impl Raft {
         let gap = follower.gap.is_some_and(|(_, due)| due <= now);
         let catch_up = follower.catch_up.as_ref();
         let stalled = catch_up.is_some_and(|request| request.stalled_at(&self.parameters) <= now);
-        let last = self.log.last().index;
+        let from = catch_up.map_or(self.log.last(), |request| self.resume_position(request));
+        let last = from.index;
         if stalled && !gap && catch_up.is_some_and(|request| request.target <= last) {
             // The catch-up is complete. A Go leader steps down if asked for more than it has.
             if let Role::Follower(follower) = &mut self.role {
@@ -497,8 +508,15 @@ impl Raft {
         } else if gap || stalled {
             let missing = follower.gap.map_or(Index(0), |(missing, _)| missing);
             let target = catch_up.map_or(missing, |request| request.target.max(missing));
-            self.request_catch_up(self.log.last(), target, now, effects);
+            self.request_catch_up(from, target, now, effects);
         }
+    }
+
+    /// Where a catch-up continues. After a conflict, a Go leader's whole window may hold entries
+    /// that the log has already. Asking from the log's end would then repeat that window forever.
+    fn resume_position(&self, catch_up: &CatchUp) -> Position {
+        let index = catch_up.reached.max(self.commit);
+        self.log.term_at(index).map_or(self.log.last(), |term| Position { term, index })
     }
 
     fn is_catching_up_by(&self, inbox: &Inbox) -> bool {

@@ -1,10 +1,8 @@
 //! Runs of many seeds. `RAFT_SEEDS=1000..2000` chooses others, `RAFT_LOG=1` prints their steps.
 
-use std::ops::Range;
-
 use super::*;
 
-fn seeds(usual: Range<u64>) -> Vec<u64> {
+fn seeds(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
     jetstream::util::seeds::chosen("RAFT_SEEDS", usual)
 }
 
@@ -55,8 +53,10 @@ fn nothing_confirmed_is_lost_and_groups_recover() {
 #[ignore = "long"]
 fn mixed_groups_lose_nothing_and_recover() {
     let mut failures = Vec::new();
-    for seed in seeds(0..100) {
-        let options = Options { is_mixed: true, ..Options::new(seed) };
+    let log = std::env::var("RAFT_LOG").is_ok();
+    // 6100455: a conflict lies more than one catch-up window after the follower's commit index.
+    for seed in seeds((0..100).chain([6_100_455])) {
+        let options = Options { log, is_mixed: true, ..Options::new(seed) };
         failures.extend(attempt(&options).err());
     }
     failures.iter().take(3).for_each(|failure| println!("{failure}"));
