@@ -357,6 +357,7 @@ impl StreamEntry {
         let state = state.clone();
         let remove = move |store: &mut dyn Store| remove_absent(store, &state).map(|()| state);
         let finish = |stream: &mut Stream, state: StoreResult<_>, now| {
+            let state = state.inspect_err(|error| stream.change_failed(error.clone(), now));
             state.map(|state| stream.follow_snapshot(&state, now))
         };
         self.change_store((is_slow, self.cost_by_size()), remove, finish, ShardEvent::Followed, cx)
@@ -398,7 +399,7 @@ impl StreamEntry {
         let StoreState::Free(store) = self.store_state() else { return Ok(()) };
         store.spawn(cost, update, cx, move |entry, updated, cx| {
             if let Err(error) = updated {
-                entry.stream.limits_failed(error, cx.now);
+                entry.stream.change_failed(error, cx.now);
             }
             entry.end_applying(cx);
         });

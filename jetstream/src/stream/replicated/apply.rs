@@ -612,8 +612,9 @@ impl Stream {
         self.not_applied(error)
     }
 
-    /// Records an error of the store that kept it from taking other limits.
-    pub(crate) fn limits_failed(&mut self, error: StoreError, now: Timestamp) {
+    /// Records an error of the store that kept it from taking other limits or following a snapshot.
+    /// A failed store writes again only after the retry that this schedules.
+    pub(crate) fn change_failed(&mut self, error: StoreError, now: Timestamp) {
         self.failure.retry_later(now);
         self.store_failed(error);
     }
