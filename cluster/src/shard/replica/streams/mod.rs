@@ -233,11 +233,12 @@ impl StreamReplica {
                 self.prepare_for_loss(cx);
                 if let Some(snapshot) = snapshot {
                     self.restore(&snapshot.data, cx);
+                    self.compare_if_behind_snapshot(cx);
                 }
                 self.update_status(cx);
             }
             GroupEvent::Restore(snapshot) => {
-                self.loss.log_replaced();
+                self.loss.log_replaced(cx.engine.stream(stream));
                 self.restore(&snapshot.data, cx);
             }
             GroupEvent::Leads(term) => {

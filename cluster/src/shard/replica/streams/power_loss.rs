@@ -77,9 +77,10 @@ impl LossRecovery {
         self.phase = Phase::Open { since: now, skipped_in: None };
     }
 
-    /// Records that a leader's snapshot has come, which may stand for all three steps.
-    pub(super) fn log_replaced(&mut self) {
-        self.must_compare = self.is_suspect || self.is_open();
+    /// Records that a leader's snapshot has come, which may stand for all three steps, and for
+    /// the entries whose replay would have filled the holes of `stream`.
+    pub(super) fn log_replaced(&mut self, stream: Option<&Stream>) {
+        self.must_compare = self.is_suspect || self.is_open() || stream.is_some_and(may_have_holes);
         self.phase = Phase::Idle;
     }
 }
@@ -87,6 +88,12 @@ impl LossRecovery {
 /// Whether a stream acknowledges messages that a power loss can take from its files.
 fn syncs_late(stream: &Stream) -> bool {
     stream.config().storage == StorageType::File && stream.guarantees().commit.interval().is_some()
+}
+
+/// Whether a store has messages that replay has not compared. With any `sync_interval` or none, a
+/// power loss can take the end of a block and leave the next one, which looks like a deletion.
+fn may_have_holes(stream: &Stream) -> bool {
+    stream.config().storage == StorageType::File && stream.is_ahead_of_log()
 }
 
 impl StreamReplica {
@@ -115,6 +122,14 @@ impl StreamReplica {
                 || self.saved_tail(cx).may_exist();
             cx.groups.set_loss_notice(self.id, Some(LOSS_NOTICE));
         }
+    }
+
+    /// Called when the log has opened with a snapshot. One that ends after the store is a leader's,
+    /// so no sync of the store has preceded it.
+    pub(super) fn compare_if_behind_snapshot(&mut self, cx: &ClusterContext<'_>) {
+        let Some(state) = &self.progress.snapshot else { return };
+        let Some(stream) = cx.engine.stream(self.stream) else { return };
+        self.loss.must_compare |= may_have_holes(stream) && stream.last_sequence() < state.last;
     }
 
     /// Whether the next entry must wait until a job has read the store's tail.
@@ -152,7 +167,7 @@ impl StreamReplica {
         self.loss.wants_tail
     }
 
-    /// Starts a job that finds what lost entries have removed from the store, if the snapshot that
+    /// Starts a job that finds what a power loss has taken from the store, if the snapshot that
     /// waits calls for that. Returns whether it did.
     pub(super) fn start_snapshot_comparison(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         let Some(state) = &self.progress.snapshot else { return false };

@@ -107,6 +107,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
 
 #[test]
 fn disk_use_follows_the_live_bytes_whatever_fails() {
-    let (count, coverage) = super::run_seeds("SPACE_SEEDS", [1, 6_100_014], run);
+    let (count, coverage) = super::run_seeds("SPACE_SEEDS", [1, 6_100_014, 6_100_024], run);
     assert!(coverage[PASSED] > 10 * count as u64);
 }
