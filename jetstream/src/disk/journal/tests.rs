@@ -121,10 +121,14 @@ impl Store {
 fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> io::Result<()> {
     let (disk, kind) = (&store.disk, random.below(20));
     let len = if random.below(12) == 0 { MAX_JOB_BYTES + 1 } else { 1 + random.below(40) };
-    let bytes = vec![1 + random.below(250) as u8; len as usize];
+    let mut bytes = vec![1 + random.below(250) as u8; len as usize];
     let block = format!("msgs/{}", random.below(3));
     let (path, msgs) = (dir(name).join(&block), dir(name).join("msgs"));
     if !files.contains_key("meta") || kind < 2 {
+        // The checks tell a successor from its predecessor by this file.
+        if files.get("meta") == Some(&bytes) {
+            bytes.fill(u8::MAX);
+        }
         *files = if kind == 0 { Files::new() } else { [("meta".into(), bytes.clone())].into() };
         let exists = disk.try_exists(&dir(name))?;
         let removal = exists.then(|| hide_dir(disk, &dir(name), name.as_ref())).transpose()?;
@@ -197,7 +201,7 @@ fn is_between(found: &Files, before: &Files, after: &Files) -> bool {
 #[test]
 #[ignore = "long"]
 fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_replay() {
-    let seeds = crate::util::seeds::chosen("JOURNAL_SEEDS", 0..150);
+    let seeds = crate::util::seeds::chosen("JOURNAL_SEEDS", (0..150).chain([6_201_801]));
     let mut restored = 0;
     for &seed in &seeds {
         let (mut store, mut random) = (Store::new(seed), Random::new(seed));
