@@ -261,7 +261,7 @@ impl FileStore {
             start = seq + 1;
             let first = self.blocks[position].first;
             if seq == first.seq && first.timestamp != 0 && first.timestamp > cutoff {
-                return Ok((Some(first.timestamp - cutoff), waiting));
+                return Ok((Some(first.timestamp.saturating_sub(cutoff)), waiting));
             }
 
             let (timestamp, ttl) = match self.time_and_ttl(seq, position) {
