@@ -214,3 +214,23 @@ fn only_a_source_that_has_copied_nothing_follows_a_new_start() {
         assert_eq!(history.allows(Mode::Go, "state/M/sources/0/seq", 8), is_allowed);
     }
 }
+
+#[test]
+fn a_repeated_audit_does_not_hide_a_wrong_one_of_the_step_down() {
+    let step: Step = serde_json::from_value(api("STREAM.LEADER.STEPDOWN")).expect("a step");
+    let [update, own, other] = ["UPDATE", "LEADER.STEPDOWN", "PURGE"]
+        .map(|call| json!({"subject": format!("$JS.API.STREAM.{call}.A")}));
+    for (audits, is_allowed) in [
+        (json!([own, update]), true),
+        (json!([update, own]), true),
+        (json!([update]), false),
+        (json!([update, other]), false),
+        (json!([other, own]), false),
+    ] {
+        let left = &json!({"events": {"ADVISORY.API": audits}});
+        let right = &json!({"events": {"ADVISORY.API": [own]}});
+        let context =
+            Context { mode: Mode::GoCluster, step: &step, left, right, earlier: &[], history: &[] };
+        assert_eq!(judge(&context, &Verdict::default()).difference.is_none(), is_allowed, "{left}");
+    }
+}

@@ -224,10 +224,14 @@ pub(super) const TABLE: &[Deliberate] = &[
             let is_update = |event: &Value| {
                 event["subject"].as_str().is_some_and(|it| it.starts_with("$JS.API.STREAM.UPDATE."))
             };
-            cx.is("STREAM.LEADER.STEPDOWN")
-                && at.asset() == "ADVISORY.API"
-                && at.right.is_none()
-                && at.left.as_ref().is_some_and(is_update)
+            let is_last = at.right.is_none() && at.left.as_ref().is_some_and(is_update);
+            // Sorted before the step-down's own, it shifts the list. The rest must be equal.
+            let [ours, theirs] =
+                [cx.left, cx.right].map(|side| side["events"]["ADVISORY.API"].as_array());
+            let is_first = ours.zip(theirs).is_some_and(|(ours, theirs)| {
+                ours.first().is_some_and(is_update) && ours.iter().skip(1).eq(theirs)
+            });
+            cx.is("STREAM.LEADER.STEPDOWN") && at.asset() == "ADVISORY.API" && (is_last || is_first)
         },
     },
     Deliberate {
