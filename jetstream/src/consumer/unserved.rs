@@ -234,6 +234,11 @@ impl Unserved {
         send_status(&header);
     }
 
+    /// Whether this is a pull request that [`Unserved::forward`] sends to the leader.
+    pub fn is_pull(&self) -> bool {
+        matches!(self.body, Body::Pull(_))
+    }
+
     /// Whether a leader had accepted the request, so that it never ends with "no responders".
     pub fn was_accepted(&self) -> bool {
         self.was_accepted

@@ -278,7 +278,9 @@ impl Held {
     ) {
         let account = &consumer.account;
         if let Some((reply, wanted)) = self.request.counted_pull() {
-            if !cx.out.has_interest(account, reply) {
+            // Behind a broken route, the leader may reach a client that this server cannot.
+            let moves = leader.is_ok() && self.request.is_pull() && cx.nodes.is_impaired(cx.own);
+            if !moves && !cx.out.has_interest(account, reply) {
                 return parked.park(consumer.clone(), reply, wanted, cx.time);
             }
             // "No responders" does not make its client pull again.

@@ -138,6 +138,29 @@ mod tests {
         (0..12).for_each(|n| assert_eq!(cluster.leader(&format!("S.w{n}")), 1));
     }
 
+    /// The former server kept the pull until the route was back.
+    #[test]
+    fn an_ordered_consumer_that_leaves_a_broken_route_takes_its_pull_along() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({
+            "name": "w", "ack_policy": "none", "num_replicas": 1,
+            "inactive_threshold": 600 * SECOND,
+        }));
+        let host = cluster.leader("S.w");
+        let (entry, reached) = ((host + 1) % 3, (host + 2) % 3);
+        cluster.hand_over("", reached);
+        cluster.hand_over("S", reached);
+        let pull = json!({ "batch": 9, "expires": 120 * SECOND, "idle_heartbeat": 60 * SECOND });
+        let inbox = cluster.pull_at(entry, "w", "reader", pull);
+        cluster.seconds(1);
+
+        cluster.transit().cuts.insert((entry.min(host), entry.max(host)));
+        cluster.seconds(10);
+        cluster.publish(reached, "s.a", "", "", "next");
+        cluster.seconds(1);
+        assert!(cluster.take(inbox).iter().any(|it| it.payload == "next"));
+    }
+
     #[test]
     fn leaders_leave_a_server_that_one_without_a_replica_cannot_reach() {
         let mut cluster = TestCluster::new(4);
