@@ -281,6 +281,9 @@ def main():
             setattr(options, option, target / "release" / package)
 
     sync, groups = [sync_milliseconds()], []
+    # These come first, because they refuse a static binary.
+    chosen = [it for it in JOBS if not options.workloads or any(part in it[0] for part in options.workloads)]
+    jobs = [measure_jobs(options, *workload) for workload in (chosen[:1] if options.smoke else chosen)]
     for title, jetstream, workloads in GROUPS:
         setting = jetstream or "defaults"
         chosen = [it for it in workloads if not options.workloads or any(part in f"{it[0]} {setting}" for part in options.workloads)]
@@ -290,8 +293,6 @@ def main():
         if chosen:
             print(title, flush=True)
         groups.append((title, [measure(options, *workload, jetstream) for workload in chosen]))
-    chosen = [it for it in JOBS if not options.workloads or any(part in it[0] for part in options.workloads)]
-    jobs = [measure_jobs(options, *workload) for workload in (chosen[:1] if options.smoke else chosen)]
     if not jobs and not any(rows for _, rows in groups):
         parser.error("no workload has such a name")
     if options.workloads:
