@@ -404,8 +404,9 @@ fn a_leafnode_that_is_a_user_cannot_ask_the_authorization_service() {
     }
 }
 
+/// A leader on another server, also a Go server, checks the interest in it.
 #[test]
-fn an_imported_pull_identifies_its_inbox_without_naming_it() {
+fn an_imported_pull_names_its_inbox() {
     let mut rig = Rig::new(
         r#"accounts {
             A { users: [{ user: a, password: p }], exports: [{ service: "$JS.API.>" }] }
@@ -421,14 +422,9 @@ fn an_imported_pull_identifies_its_inbox_without_naming_it() {
     });
     rig.ask(service, "SUB $JS.API.CONSUMER.MSG.NEXT.S.c 1\r\n");
 
-    let [first, again, other] = ["inbox.1", "inbox.1", "inbox.2"].map(|inbox| {
-        rig.ask(worker, &format!("PUB X.CONSUMER.MSG.NEXT.S.c {inbox} 0\r\n\r\n"));
-        let request = rig.ask(service, "");
-        assert!(!request.contains(inbox), "{request}");
-        let (_, rest) = request.split_once("\"reply\":\"").expect("a hash");
-        rest.split_once('"').expect("its end").0.to_owned()
-    });
-    assert!(first == again && first != other);
+    rig.ask(worker, "PUB X.CONSUMER.MSG.NEXT.S.c inbox.1 0\r\n\r\n");
+    let request = rig.ask(service, "");
+    assert!(request.contains(r#""reply":"inbox.1""#), "{request}");
 }
 
 /// Who gets a message, and how it is written for each.
