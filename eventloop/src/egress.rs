@@ -39,8 +39,9 @@ const MAX_SLICES: usize = 64;
 const QUEUED_BYTES: usize = 4 * 1024;
 /// Up to this size, bytes are copied out of a staging buffer that is much larger than they are.
 const COPIED_BYTES: usize = 16 * 1024;
-/// Bytes that one write deadline covers (batches of at most 64 MiB).
-const DEADLINE_BATCH_BYTES: usize = 64 * 1024 * 1024;
+/// Writing this many bytes renews the write deadline, so a steady reader stays connected however
+/// large its backlog is. The limit of pending bytes bounds that backlog.
+const DEADLINE_BATCH_BYTES: usize = 64 * 1024;
 /// A producer is held back while a destination has more than this pending.
 pub const HOLD_ABOVE_BYTES: usize = 512 * 1024;
 /// A held producer resumes once the destination has drained to this.
@@ -137,14 +138,13 @@ pub enum DeadlineCheck {
     Clear,
     /// Check again at this tick.
     Again(u64),
-    /// The deadline passed with this much pending, in this many chunks; whether any byte of the
-    /// batch was written.
+    /// The deadline has passed.
     Exceeded {
         /// Bytes still pending.
         bytes: usize,
         /// The number of chunks that hold the pending bytes.
         chunks: usize,
-        /// Whether the batch made any progress.
+        /// `false` if no byte was written since the previous deadline that passed.
         progress: bool,
     },
 }
@@ -679,7 +679,8 @@ impl Egress {
     fn blocked(&self, now: u64, pending: usize) -> Box<Blocked> {
         let deadline = now + self.write_deadline_ms.load(Ordering::Relaxed);
         let batch_left = pending.min(DEADLINE_BATCH_BYTES);
-        Box::new(Blocked { deadline, batch_left, progress: false })
+        // The writes that have filled the socket count as progress.
+        Box::new(Blocked { deadline, batch_left, progress: true })
     }
 
     fn wake_waiters(&self, q: &mut Queue, pending: usize) {

@@ -204,31 +204,32 @@ fn the_write_deadline_covers_a_batch_and_starts_anew_with_the_next() {
     };
     assert_eq!(egress.deadline(), Some(11_000));
     assert_eq!(egress.check_deadline(10_999), DeadlineCheck::Again(11_000));
-    // A writable socket that takes only part of the batch does not move its deadline.
-    let mut some = vec![0; BATCH - pending];
-    peer.read_exact(&mut some).unwrap();
+
+    // Progress renews the deadline, although most of the backlog is left.
+    peer.read_exact(&mut vec![0; BATCH - pending]).unwrap();
     let HandOver::Pending(left) = egress.flush(5_000, &mut |_| {}) else { panic!() };
     assert!(left < pending);
-    assert_eq!(egress.deadline(), Some(11_000));
+    assert_eq!(egress.check_deadline(11_000), DeadlineCheck::Again(15_000));
     let exceeded = DeadlineCheck::Exceeded { bytes: left, chunks: 1, progress: true };
-    assert_eq!(egress.check_deadline(11_000), exceeded);
-    // Kept by policy, it has the same time again for what is left.
-    assert_eq!(egress.restart_deadline(11_000), 21_000);
-    assert_eq!(egress.check_deadline(20_999), DeadlineCheck::Again(21_000));
+    assert_eq!(egress.check_deadline(15_000), exceeded);
+
+    // The policy `retry` grants the same time again.
+    assert_eq!(egress.restart_deadline(15_000), 25_000);
+    assert_eq!(egress.check_deadline(24_999), DeadlineCheck::Again(25_000));
     let exceeded = DeadlineCheck::Exceeded { bytes: left, chunks: 1, progress: false };
-    assert_eq!(egress.check_deadline(21_000), exceeded);
-    // Caught up within a deadline, it says how long that took since the last one that passed.
-    assert_eq!(egress.restart_deadline(21_000), 31_000);
-    assert_eq!(egress.take_recovery(22_000), None);
+    assert_eq!(egress.check_deadline(25_000), exceeded);
+
+    // A recovery is timed from the last deadline that has passed.
+    assert_eq!(egress.restart_deadline(25_000), 35_000);
+    assert_eq!(egress.take_recovery(26_000), None);
     let reader = std::thread::spawn(move || peer.read_exact(&mut vec![0; pending]).unwrap());
-    while egress.flush(22_000, &mut |_| {}) != HandOver::Written {
-        assert_eq!(egress.take_recovery(22_000), None);
+    while egress.flush(26_000, &mut |_| {}) != HandOver::Written {
         std::thread::yield_now();
     }
     reader.join().unwrap();
     let recovery = Recovery { took_ms: 2_500, chunks: 1, bytes: left };
-    assert_eq!(egress.take_recovery(23_500), Some(recovery));
-    assert_eq!(egress.take_recovery(23_500), None);
+    assert_eq!(egress.take_recovery(27_500), Some(recovery));
+    assert_eq!(egress.take_recovery(27_500), None);
 }
 
 #[test]

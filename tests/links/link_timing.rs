@@ -184,7 +184,7 @@ fn large_message() -> String {
     format!("PUB load 500000\r\n{}\r\n", "x".repeat(500_000))
 }
 
-/// A route that falls behind but makes progress is kept.
+/// A route that misses one write deadline and then makes progress is kept.
 #[test]
 fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
     let mut topology = Topology::default();
@@ -197,13 +197,13 @@ fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
     );
     let mut subscriber = topology.server("B").client("");
     subscriber.send("SUB load 1\r\n");
-    topology.run("interest A load 1\ndelay P 10");
+    topology.run("interest A load 1\nhold P");
     std::thread::spawn(move || while subscriber.try_bytes(1 << 20).is_some() {});
     let mut publisher = topology.server("A").client("");
     publisher.send(large_message().repeat(48));
     topology.run(
         "log A Slow Consumer Detected
-        delay P 0
+        pass P
         log A Slow Consumer Recovered
         same A
         read events A /varz slow_consumer_stats.routes

@@ -113,44 +113,44 @@ fn a_client_that_never_said_connect_is_a_slow_consumer_as_well() {
     server.wait_for_monitor("/varz", |v| v["connections"] == 1);
 }
 
+/// One deadline used to cover the whole backlog, which takes this reader at least twice as long.
+#[test]
+fn a_steady_reader_of_a_large_backlog_is_no_slow_consumer() {
+    let server = Server::start("write_deadline: \"3s\"\nhttp: \"127.0.0.1:-1\"");
+    let mut steady = subscriber(&server);
+    let mut publisher = server.client("");
+    let body = "x".repeat(100);
+    let published = format!("PUB foo 100\r\n{body}\r\n").repeat(1_000);
+    let delivered = format!("MSG foo 1 100\r\n{body}\r\n").repeat(1_000);
+    let batches = 400;
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| (0..batches).for_each(|_| publisher.send(&published)));
+        for _ in 0..batches {
+            steady.bytes(delivered.len());
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    });
+    assert_eq!(server.monitor("/varz")["slow_consumers"], 0);
+}
+
 #[test]
 fn under_retry_a_reader_that_makes_progress_is_kept() {
-    let server = Server::start(
-        "write_deadline: \"1s\"\nwrite_timeout: retry\nmax_pending: 268435456\ndebug: true",
-    );
+    let server = Server::start("write_deadline: \"3s\"\nwrite_timeout: retry\ndebug: true");
     let mut slow = subscriber(&server);
     let mut publisher = server.client("");
-    let total = 1200;
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            for n in 0..total {
-                publisher.send(publication(n));
-            }
-            publisher.expect_nothing();
-        });
-        // Message after message, not as fast as it could, until a deadline has passed.
-        let logged = |text: &str| server.log_lines().iter().any(|l| l.contains(text));
-        let mut detected = false;
-        for n in 0..total {
-            let (line, payload) = slow.message();
-            assert_eq!(line, format!("MSG foo 1 {PAYLOAD}"));
-            assert_eq!(&payload[..8], format!("{n:08}").as_bytes());
-            let next = Instant::now() + Duration::from_millis(2);
-            while !detected && Instant::now() < next {
-                // It is told of as detected once, and then by its state.
-                detected = logged("Slow Consumer State: WriteDeadline of 1s exceeded with ");
-                std::thread::yield_now();
-            }
-        }
-        assert!(detected);
-    });
+    let total = 300;
+    (0..total).for_each(|n| publisher.send(publication(n)));
+    server.wait_for_log("Slow Consumer Detected: WriteDeadline of 3s exceeded with ");
+
+    for n in 0..total {
+        let (line, payload) = slow.message();
+        assert_eq!(line, format!("MSG foo 1 {PAYLOAD}"));
+        assert_eq!(&payload[..8], format!("{n:08}").as_bytes());
+    }
     slow.expect_nothing();
     let line = server.wait_for_log("Slow Consumer Recovered: Flush took ");
     assert!(line.contains("s with ") && line.contains(" chunks of "), "{line}");
-    let lines = server.log_lines();
-    let detected = lines.iter().filter(|l| l.contains("Slow Consumer Detected: WriteDeadline"));
-    assert_eq!(detected.count(), 1);
-    assert!(!lines.iter().any(|l| l.contains("Client connection closed: Slow")));
 }
 
 #[test]
@@ -187,6 +187,7 @@ fn under_retry_a_reader_that_takes_nothing_is_closed() {
         &mut publisher,
         "Client connection closed: Slow Consumer (Write Deadline)",
     );
+    server.wait_for_log("Slow Consumer State: WriteDeadline of 100ms exceeded with ");
     drop(slow);
 }
 
