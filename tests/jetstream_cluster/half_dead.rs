@@ -1,8 +1,6 @@
 //! Faults that close no connection, or only one: work goes on without an operator.
 
-use crate::across_links::single_leaf;
-use crate::domains::remotes;
-use crate::harness::{ACCOUNTS, Cluster, Layout, Port, Proxy};
+use crate::harness::Cluster;
 use serde_json::json;
 
 #[test]
@@ -33,34 +31,20 @@ fn the_routes_of_a_vanished_server_end_while_its_namesake_runs_elsewhere() {
     cluster.wait_for_monitor(0, "/routez", json!({ "num_routes": routes }));
 }
 
-/// The first server of the hub kept the dead connection for six minutes.
+/// The route stays open, so only its suspicion tells the leader that clients cannot reach it.
 #[test]
-fn a_hub_lets_go_of_an_edge_that_has_returned_to_its_other_server() {
-    let ports = [Port::reserve(), Port::reserve()];
-    let mut hub = Cluster::plan(Layout::of(2));
-    for (node, port) in hub.nodes.iter_mut().zip(&ports) {
-        node.extra = format!("leafnodes {{ listen: \"{}\", no_advertise: true }}", port.address);
-    }
-    hub.start_all();
-    let link = Proxy::to(ports[0].address);
-    let (direct, proxied) = (ports[0].address.to_string(), link.address.to_string());
-    let urls = format!("urls: [\"nats://a:p@{proxied}\", \"nats://a:p@{}\"]", ports[1].address);
-    let config = remotes(&ports[0], &[("a", "A")], "no_randomize: true")
-        .replace(&format!("url: \"nats://a:p@{direct}\""), &urls);
-    let edge = single_leaf("EDGE", None, ACCOUNTS, config);
-    hub.wait_for_monitor(0, "/leafz", json!({ "leafnodes": 1 }));
+#[ignore = "long"]
+fn leaders_leave_a_suspect_route() {
+    let cluster = Cluster::start_proxied(3);
+    let mut client = cluster.client(2);
+    client.create_stream(json!({ "name": "S", "num_replicas": 3 }));
+    cluster.make_leader("S", 0);
+    cluster.stall_between(0, 2);
+    cluster.wait_for_log(0, "connection is suspect");
 
-    link.stall();
-    let mut worker = edge.client(0);
-    worker.subscribe("work.of.the.edge");
-    hub.wait_for_monitor(1, "/leafz", json!({ "leafnodes": 1 }));
-    let mut client = hub.client(0);
-    client.subscribe("replies.of.the.edge");
-    hub.wait_for_monitor(0, "/leafz", json!({ "leafnodes": 0 }));
-    hub.wait_for_interest(1, "A", "work.of.the.edge");
-    client.send("work.of.the.edge", "", &[], b"job");
-    assert_eq!(worker.next_message().text(), "job");
-    assert!(!edge[0].log_lines().iter().any(|line| line.contains("Loop detected")));
+    cluster.client(1).wait_for("STREAM.INFO.S", json!({ "cluster": { "leader": "S1" } }));
+    assert_eq!(client.publish("S", "one"), 1);
+    cluster.wait_for_monitor(0, "/varz", json!({ "stale_connections": 0 }));
 }
 
 /// The reactor gathers a large payload without showing it to the route.

@@ -45,6 +45,7 @@ mod route_traffic;
 mod scenarios;
 mod script;
 mod servers;
+mod stalls;
 mod super_cluster;
 mod system;
 mod tcp_proxy;

@@ -105,6 +105,8 @@ pub struct Target<'a> {
     pub distance: u64,
     /// The connection's permissions deny this message to this subscription.
     pub denied: bool,
+    /// The connection has fallen silent, so a queue group prefers every other member.
+    pub is_suspect: bool,
 }
 
 impl Source<'_> {
@@ -229,12 +231,13 @@ pub fn serve_group<'m, M>(
     bars_detour: impl Fn(&'m M) -> bool,
 ) -> Served<&'m M> {
     let rank = |target: &Target<'_>| match validate_member(source, target) {
-        Verdict::Deliver | Verdict::Choose => Some(Rank::Preferred),
+        Verdict::Skip => None,
         // Looked at below, when it is needed.
         Verdict::Fallback if source.side == Side::Route => None,
+        _ if target.is_suspect => Some(Rank::Suspect),
+        Verdict::Deliver | Verdict::Choose => Some(Rank::Preferred),
         Verdict::Fallback | Verdict::BetterFallback => Some(Rank::Fallback),
         Verdict::LastResort => Some(Rank::Gateway { distance: target.distance }),
-        Verdict::Skip => None,
     };
     // The member behind a run of skipped slots must not inherit their share of the messages.
     let redraw =
@@ -279,7 +282,9 @@ pub fn serve_group<'m, M>(
         Some((Rank::Fallback, 0, _)) => found,
         Some((Rank::Fallback, ..)) => redraw(Rank::Fallback).or(found),
         _ if source.side == Side::Route => {
-            after.iter().chain(before).find(is_other_route).or(found)
+            let mut detours = after.iter().chain(before).filter(is_other_route);
+            let responsive = detours.clone().find(|member| !describe(member).is_suspect);
+            responsive.or(found).or_else(|| detours.next())
         }
         _ => found,
     };
@@ -292,6 +297,7 @@ enum Rank {
     Preferred,
     Fallback,
     Gateway { distance: u64 },
+    Suspect,
 }
 
 /// Random slots: so many that both of two given slots are missed once in 3,000 times.
@@ -329,7 +335,7 @@ mod tests {
     }
 
     fn to_cluster(side: Side, cluster: &'static [u8]) -> Target<'static> {
-        Target { side, cluster, distance: 0, denied: false }
+        Target { side, cluster, distance: 0, denied: false, is_suspect: false }
     }
 
     /// Other clusters only get what nobody here takes, and the nearest of them does.
@@ -344,6 +350,28 @@ mod tests {
         assert_eq!(serve(LOCAL, &[far(1), leaf]), Served::There(leaf));
         assert_eq!(serve(ROUTE, &members), Served::Nobody);
         assert_eq!(serve(GATEWAY, &members), Served::Nobody);
+    }
+
+    #[test]
+    fn a_member_behind_a_suspect_link_is_chosen_only_if_there_is_no_other() {
+        let sides = [ROUTE, GATEWAY, HUB, SPOKE];
+        for from in [LOCAL, ROUTE, GATEWAY, HUB, SPOKE] {
+            let serve = |members: &[Target<'static>], start| {
+                serve_group(&source(from, ""), members, start, 0, |m| *m, |_| true, |_| false)
+                    .map(|member| *member)
+            };
+            let eligible = sides.map(|side| to_cluster(side, b"")).into_iter();
+            let eligible: Vec<_> =
+                eligible.filter(|it| serve(&[*it], 0) != Served::Nobody).collect();
+            for member in &eligible {
+                let suspect = Target { is_suspect: true, ..*member };
+                assert_eq!(serve(&[suspect], 0), Served::There(suspect), "{from:?}");
+                for other in &eligible {
+                    let served = [0, 1].map(|start| serve(&[suspect, *other], start));
+                    assert_eq!(served, [Served::There(*other); 2], "{from:?}, {suspect:?}");
+                }
+            }
+        }
     }
 
     #[test]

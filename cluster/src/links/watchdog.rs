@@ -1,13 +1,15 @@
 //! Notices within seconds that a link has fallen silent, which its pings take minutes for.
 //!
-//! The watchdog follows output with a probe, which is a PING. The link is dead when neither the
-//! PONG nor any other byte comes. Slow is not dead: the wait grows with the output ahead of the
+//! The watchdog follows output with a probe, which is a PING. The link is suspect when neither the
+//! PONG nor any other byte comes. Slow is not silent: the wait grows with the output ahead of the
 //! probe, and the side that receives keeps sending PINGs. The Go server does not, so its output is
 //! never expected to keep the rate that it has had.
 //!
+//! A suspect link stays open, because a stall looks the same as a vanished peer, and closing would
+//! lose the queued messages. Only the [heartbeat](super::heartbeat) declares a link stale.
+//!
 //! Time is counted in checks, so a server that was suspended itself does not blame its peer.
 
-use super::heartbeat::Beat;
 use std::time::Duration;
 
 /// The time between two calls of [`Watchdog::check`].
@@ -19,7 +21,7 @@ const MIN_RATE: u64 = 4_000;
 /// A peer that sends PINGs in so many intervals in a row has a watchdog too.
 const STEADY_PINGS: u8 = 3;
 /// The most checks that output adds to the wait of a route whose peer has a watchdog. That peer
-/// sends PINGs while any of the output arrives, and counts as reachable until the route is closed.
+/// sends PINGs while any of the output arrives.
 const MAX_ROUTE_ALLOWANCE: u64 = 2;
 /// A PING and a PONG. They are no traffic, or probes would cause each other.
 const IDLE_BYTES: u64 = 12;
@@ -35,6 +37,18 @@ pub struct Traffic {
     pub has_input: bool,
     /// The PINGs that lack their PONG.
     pub unanswered: u32,
+}
+
+/// What the watchdog has concluded about a link.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Health {
+    /// Neither steady nor suspect: for example new, idle, or silent for a short time.
+    #[default]
+    Unproven,
+    /// Input has arrived in every interval for as long as a probe may take.
+    Steady,
+    /// A probe has failed, and no input has arrived since.
+    Suspect,
 }
 
 /// A PING whose PONG shows that the peer has read all earlier output.
@@ -64,6 +78,9 @@ pub struct Watchdog {
     was_pinged: bool,
     /// The intervals in a row with a PING. It stays once it has reached [`STEADY_PINGS`].
     ping_run: u8,
+    /// The intervals in a row with input.
+    input_run: u64,
+    health: Health,
 }
 
 impl Watchdog {
@@ -73,8 +90,17 @@ impl Watchdog {
         Watchdog { is_route, ..Watchdog::default() }
     }
 
-    /// Decides what the link must do after another [`INTERVAL`].
-    pub fn check(&mut self, traffic: Traffic) -> Beat {
+    /// The result of the latest check.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        self.health
+    }
+
+    /// Updates the link's health after another [`INTERVAL`]. Returns whether to send a PING.
+    pub fn check(&mut self, traffic: Traffic) -> bool {
+        self.input_run = if traffic.has_input { self.input_run + 1 } else { 0 };
+        self.health = if self.input_run >= PATIENCE { Health::Steady } else { Health::Unproven };
+
         let last = std::mem::replace(&mut self.last, traffic);
         self.has_output |= traffic.sent_bytes.saturating_sub(last.sent_bytes) > IDLE_BYTES;
         let was_pinged = std::mem::take(&mut self.was_pinged);
@@ -93,18 +119,17 @@ impl Watchdog {
                 allowance = allowance.min(MAX_ROUTE_ALLOWANCE);
             }
             if probe.silence >= PATIENCE + allowance {
-                return Beat::Stale;
+                self.health = Health::Suspect;
             }
         } else if std::mem::take(&mut self.has_output) || self.is_route {
             let Traffic { sent_bytes, unanswered: pongs_ahead, .. } = traffic;
             self.probe = Some(Probe { sent_bytes, pongs_ahead, age: 0, silence: 0 });
-            return Beat::Ping;
+            return true;
         }
 
         // The peer's probe may be far behind what is arriving.
         let parsed = traffic.parsed_bytes.saturating_sub(last.parsed_bytes);
-        let is_receiving = traffic.has_input && !(1..=IDLE_BYTES).contains(&parsed);
-        if is_receiving { Beat::Ping } else { Beat::Wait }
+        traffic.has_input && !(1..=IDLE_BYTES).contains(&parsed)
     }
 
     /// Records a PING of the peer.
@@ -131,39 +156,42 @@ mod tests {
         Traffic { sent_bytes, ..Traffic::default() }
     }
 
-    fn checks_until_stale(mut watchdog: Watchdog, traffic: Traffic) -> Option<u64> {
-        (1..1_000).find(|_| watchdog.check(traffic) == Beat::Stale)
+    fn checks_until_suspect(mut watchdog: Watchdog, traffic: Traffic) -> Option<u64> {
+        (1..1_000).find(|_| {
+            watchdog.check(traffic);
+            watchdog.health() == Health::Suspect
+        })
     }
 
     #[test]
     fn silence_is_borne_for_as_long_as_the_output_may_take() {
-        assert_eq!(checks_until_stale(Watchdog::new(true), sent(0)), Some(7));
-        assert_eq!(checks_until_stale(Watchdog::new(false), sent(0)), None);
-        assert_eq!(checks_until_stale(Watchdog::new(false), sent(100)), Some(7));
-        assert_eq!(checks_until_stale(Watchdog::new(false), sent(900_000)), Some(232));
+        assert_eq!(checks_until_suspect(Watchdog::new(true), sent(0)), Some(7));
+        assert_eq!(checks_until_suspect(Watchdog::new(false), sent(0)), None);
+        assert_eq!(checks_until_suspect(Watchdog::new(false), sent(100)), Some(7));
+        assert_eq!(checks_until_suspect(Watchdog::new(false), sent(900_000)), Some(232));
 
         let mut busy = Watchdog::new(false);
-        assert_eq!(busy.check(sent(900_000)), Beat::Ping);
+        assert!(busy.check(sent(900_000)));
         busy.pong();
-        assert_eq!(checks_until_stale(busy.clone(), sent(1_800_000)), Some(232), "a Go server");
+        assert_eq!(checks_until_suspect(busy.clone(), sent(1_800_000)), Some(232), "a Go server");
         for _ in 0..STEADY_PINGS {
             busy.ping();
             busy.check(sent(900_000));
         }
-        assert_eq!(checks_until_stale(busy, sent(1_800_000)), Some(9));
+        assert_eq!(checks_until_suspect(busy, sent(1_800_000)), Some(9));
     }
 
     /// A burst kept one connection of a dead route open for 26 s, and the watchers behind it.
     #[test]
     fn a_burst_hardly_prolongs_the_wait_of_a_route_whose_peer_has_a_watchdog() {
         let mut route = Watchdog::new(true);
-        assert_eq!(checks_until_stale(route.clone(), sent(900_000)), Some(232), "a Go server");
+        assert_eq!(checks_until_suspect(route.clone(), sent(900_000)), Some(232), "a Go server");
         for _ in 0..STEADY_PINGS {
             route.ping();
             route.check(sent(0));
             route.pong();
         }
-        assert_eq!(checks_until_stale(route, sent(900_000)), Some(9));
+        assert_eq!(checks_until_suspect(route, sent(900_000)), Some(9));
     }
 
     #[test]
@@ -171,20 +199,35 @@ mod tests {
         let mut watchdog = Watchdog::new(false);
         watchdog.check(Traffic { unanswered: 1, ..sent(100) });
         watchdog.pong();
-        assert_eq!(checks_until_stale(watchdog, sent(100)), Some(6));
+        assert_eq!(checks_until_suspect(watchdog, sent(100)), Some(6));
     }
 
     #[test]
     fn a_side_that_gets_parts_of_a_message_keeps_the_link_and_says_so() {
         let mut watchdog = Watchdog::new(true);
         for _ in 0..100 {
-            assert_eq!(watchdog.check(Traffic { has_input: true, ..sent(0) }), Beat::Ping);
+            assert!(watchdog.check(Traffic { has_input: true, ..sent(0) }));
         }
+    }
+
+    #[test]
+    fn input_ends_a_suspicion_and_only_unbroken_input_is_steady() {
+        let mut watchdog = Watchdog::new(true);
+        let mut health_after = |checks: u64, has_input| {
+            for _ in 0..checks {
+                watchdog.check(Traffic { has_input, ..sent(0) });
+            }
+            watchdog.health()
+        };
+        assert_eq!(health_after(100, false), Health::Suspect);
+        assert_eq!(health_after(1, true), Health::Unproven);
+        assert_eq!(health_after(PATIENCE, true), Health::Steady);
+        assert_eq!(health_after(1, false), Health::Unproven);
     }
 
     #[test]
     fn pings_and_pongs_cause_no_further_ones() {
         let traffic = Traffic { parsed_bytes: 12, has_input: true, ..sent(12) };
-        assert_eq!(Watchdog::new(false).check(traffic), Beat::Wait);
+        assert!(!Watchdog::new(false).check(traffic));
     }
 }

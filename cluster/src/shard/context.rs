@@ -279,7 +279,7 @@ impl ClusterContext<'_> {
 
     /// Whether a peer is reachable and is not a Go server.
     pub(crate) fn has_extensions(&self, peer: PeerId) -> bool {
-        self.out.has_interest(&self.settings.system_account, repair::subject(peer).as_bytes())
+        self.out.reaches(&self.settings.system_account, repair::subject(peer).as_bytes())
     }
 
     /// The directory of the RAFT logs.

@@ -170,13 +170,20 @@ pub trait Host {
         Some(self.has_interest(account, subject))
     }
 
+    /// Like [`Host::has_interest`], but ignores subscriptions behind a suspect link. Decisions
+    /// about other servers use this method, so that work leaves a silent server. Messages for
+    /// clients are still sent on a suspect link, because it may recover.
+    fn reaches(&self, account: &str, subject: &[u8]) -> bool {
+        self.has_interest(account, subject)
+    }
+
     /// Whether one account is known to import any service of another.
     fn imports_service_of(&self, _importer: &str, _exporter: &str) -> bool {
         false
     }
 
     /// Whether somebody subscribes to exactly this subject, as the leader of a consumer does to
-    /// that of its pull requests.
+    /// that of its pull requests. Subscriptions behind a suspect link do not count.
     fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {
         self.has_interest(account, subject)
     }
@@ -204,7 +211,7 @@ pub trait Host {
         false
     }
 
-    /// Whether connections to a server keep going stale while others to it stay up, so that some
+    /// Whether one connection to a server is suspect while another responds, so that some
     /// accounts do not reach it. A driver without links never knows.
     fn has_stalling_route(&self, _server_id: &str) -> bool {
         false

@@ -16,13 +16,13 @@ use crate::core::account::{Account, TrafficBatch};
 use crate::core::auth::password::Check;
 use crate::core::delivery::{Fanout, Kind};
 use crate::core::peers::filter::Filter;
-use crate::core::peers::link::{Link, Shown};
+use crate::core::peers::link::{Link, SharedHealth, Shown};
 use crate::core::peers::{LinkLimits, LinkLog, compression};
 use crate::core::server::millis;
 use cluster::links::Reason;
 use cluster::links::compression::{AutoLevel, Mode};
 use cluster::links::heartbeat::{Beat, Heartbeat};
-use cluster::links::watchdog::{self, Traffic, Watchdog};
+use cluster::links::watchdog::{self, Health, Traffic, Watchdog};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, DeadlineAction, Io, Recovery};
 use parser::encode;
@@ -44,7 +44,7 @@ pub(crate) const TIMER_SEND_INTEREST: u8 = 3;
 /// The TLS handshake has timed out.
 pub(crate) const TIMER_TLS: u8 = 7;
 /// The watchdog is due.
-const TIMER_WATCHDOG: u8 = 8;
+pub(crate) const TIMER_WATCHDOG: u8 = 8;
 
 /// Timeout of the whole handshake, unless another one is configured.
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -364,6 +364,7 @@ impl LinkState {
             id: self.id,
             reactor: self.reactor,
             egress: io.egress().clone(),
+            health: SharedHealth::default(),
             headers: false,
             traces: false,
             one_account: false,
@@ -487,7 +488,7 @@ impl LinkState {
         self.start_pings(io);
     }
 
-    /// Handles the watchdog's timer: sends a probe, or closes a silent connection.
+    /// Handles the watchdog's timer: sends a probe, and publishes the link's health.
     fn check_silence(&mut self, io: &mut Io<'_>) {
         let Some(watchdog) = &mut self.watchdog else { return };
         let traffic = Traffic {
@@ -498,30 +499,47 @@ impl LinkState {
         };
         self.input_at = io.input_at;
 
-        match watchdog.check(traffic) {
-            Beat::Wait => {}
-            Beat::Ping => {
-                self.heartbeat.probed();
-                self.send(io, encode::PING);
-            }
-            Beat::Stale => return self.close_stale(io),
+        let needs_ping = watchdog.check(traffic);
+        let health = watchdog.health();
+        if needs_ping {
+            self.heartbeat.probed();
+            self.send(io, encode::PING);
+        }
+        self.set_health(health);
+
+        if health == Health::Suspect
+            && self.kind == Kind::Router
+            && self.link.as_ref().is_some_and(|route| self.server.core().links.has_successor(route))
+        {
+            return self.close_stale(io);
         }
         io.arm(TIMER_WATCHDOG, millis(watchdog::INTERVAL));
     }
 
-    /// Records that either side has found the connection stale, if it is a route.
-    pub(super) fn record_stale(&self) {
-        if let Some(route) = self.link.as_ref().filter(|link| link.kind == Kind::Router)
-            && self.server.core().links.record_stale_route(route, self.started)
-        {
-            let name = &route.shown.server_name;
-            log_warn!(self, "Some connections to {name} keep going stale: check the path's MTU");
+    /// Whether the peer has fallen silent.
+    pub(super) fn is_suspect(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.health.is_suspect())
+    }
+
+    /// Publishes the link's health, and logs the beginning and the end of a suspicion.
+    fn set_health(&self, health: Health) {
+        let Some(link) = &self.link else { return };
+        if !self.server.core().links.set_health(link, health) {
+            return;
+        }
+
+        let title = self.title();
+        let name = link.shown.name_or_id();
+        if health == Health::Suspect {
+            log_warn!(self, "{title} connection is suspect: {name} does not respond");
+        } else {
+            log_notice!(self, "{title} connection has recovered: {name} responds again");
         }
     }
 
-    fn close_stale(&mut self, io: &mut Io<'_>) {
+    /// Closes the connection as stale.
+    pub(super) fn close_stale(&mut self, io: &mut Io<'_>) {
         self.server.core().stats.stale_connections.count(self.kind);
-        self.record_stale();
         log_debug!(self, "Stale Client Connection - Closing");
         self.send_error(io, "Stale Connection");
         self.close(io, ClosedState::StaleConnection);
@@ -576,6 +594,9 @@ impl LinkState {
     /// Records that the peer sent data.
     pub fn on_message(&mut self) {
         self.heartbeat.on_message();
+        if self.is_suspect() {
+            self.set_health(Health::Unproven);
+        }
     }
 
     /// Counts the traffic of one read and records the peer's current number of subscriptions.

@@ -102,7 +102,13 @@ pub(super) fn add_expected_link<'m>(
     link: &'m Arc<Link>,
     origin: &Origin<'_>,
 ) {
-    let to = Target { side: link.side(), cluster: &link.cluster, distance: 0, denied: false };
+    let to = Target {
+        side: link.side(),
+        cluster: &link.cluster,
+        distance: 0,
+        denied: false,
+        is_suspect: false,
+    };
     if takes(&origin.source(), &to, false) && targets.iter().all(|it| it.link.id != link.id) {
         targets.push(LinkTarget { link, shadow: None, queues: SmallVec::new() });
     }
@@ -112,10 +118,22 @@ pub(super) fn add_expected_link<'m>(
 #[inline]
 pub(super) fn target(subscription: &Subscription) -> Target<'_> {
     let Some(link) = subscription.link() else {
-        return Target { side: Side::Local, cluster: b"", distance: 0, denied: false };
+        return Target {
+            side: Side::Local,
+            cluster: b"",
+            distance: 0,
+            denied: false,
+            is_suspect: false,
+        };
     };
     let distance = if link.kind == Kind::Gateway { link.shown.distance() } else { 0 };
-    Target { side: link.side(), cluster: subscription.origin(), distance, denied: false }
+    Target {
+        side: link.side(),
+        cluster: subscription.origin(),
+        distance,
+        denied: false,
+        is_suspect: link.health.is_suspect(),
+    }
 }
 
 /// Whether a subscriber would take a JetStream delivery that shows `subject` for a message

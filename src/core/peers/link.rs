@@ -11,6 +11,7 @@ use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share, Sho
 use crate::core::peers::{ClientShared, LinkLimits, LinkLog};
 use cluster::links::forwarding::Side;
 use cluster::links::leafnodes::rules::mqtt_records;
+use cluster::links::watchdog::Health;
 use eventloop::{Egress, Stager};
 use parking_lot::Mutex;
 use parser::headers;
@@ -18,7 +19,7 @@ use parser::link::encode::MessageLine;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 /// For each local account that has had a leafnode connection to a hub, its name on the hub.
@@ -124,8 +125,30 @@ impl Shown {
     }
 }
 
-/// A registered route, gateway or leafnode connection. Only its filter and its monitoring details
-/// change while it is in use.
+/// The [`Health`] of a link. The link's reactor sets it, and any thread reads it.
+#[derive(Default)]
+pub struct SharedHealth(AtomicU8);
+
+impl SharedHealth {
+    /// Publishes the watchdog's conclusion.
+    pub(super) fn set(&self, health: Health) {
+        self.0.store(health as u8, Ordering::Relaxed);
+    }
+
+    /// Whether the peer has fallen silent. Messages for the peer are still queued.
+    #[inline]
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == Health::Suspect as u8
+    }
+
+    /// Whether the peer has sent input in each of the last seconds.
+    pub(crate) fn is_steady(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == Health::Steady as u8
+    }
+}
+
+/// A registered route, gateway or leafnode connection. Only its filter, health and monitoring
+/// details change while it is in use.
 pub struct Link {
     /// `Router`, `Gateway` or `Leaf`.
     pub kind: Kind,
@@ -135,6 +158,8 @@ pub struct Link {
     pub reactor: usize,
     /// The link's output.
     pub egress: Arc<Egress>,
+    /// Whether the peer responds.
+    pub health: SharedHealth,
     /// The peer takes headers.
     pub headers: bool,
     /// The peer supports message tracing.

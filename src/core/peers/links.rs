@@ -2,10 +2,11 @@
 
 use crate::core::delivery::Kind;
 use crate::core::peers::link::{HubAccounts, Link};
-use crate::core::peers::route_stalls::RouteStalls;
+use cluster::links::watchdog::Health;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long a server counts as foreign after the last report. Its cluster may join this one.
@@ -15,7 +16,8 @@ const FOREIGN_FOR: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub struct Links {
     in_use: Mutex<BTreeMap<u64, Arc<Link>>>,
-    stalls: Mutex<RouteStalls>,
+    /// The number of suspect links. While it is zero, lookups of reachability cost nothing extra.
+    suspect_count: AtomicUsize,
     /// When each server of another cluster was last reported, by its id.
     foreign: Mutex<BTreeMap<String, Instant>>,
     /// See [`HubAccounts`].
@@ -30,23 +32,50 @@ impl Links {
 
     /// Removes a closed link.
     pub fn remove(&self, id: u64) {
-        let removed = self.in_use.lock().remove(&id);
-        let Some(route) = removed.filter(|link| link.kind == Kind::Router) else { return };
-        let server_id = &route.shown.server_id;
-        if self.of_kind(Kind::Router).iter().all(|other| other.shown.server_id != *server_id) {
-            self.stalls.lock().forget(server_id);
+        if self.in_use.lock().remove(&id).is_some_and(|link| link.health.is_suspect()) {
+            self.suspect_count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    /// Records that a registered route, which was `opened` then, has gone stale. Returns whether
-    /// that has made [`Links::has_stalling_route`] true.
-    pub(crate) fn record_stale_route(&self, route: &Link, opened: Instant) -> bool {
-        self.stalls.lock().record(&route.shown.server_id, opened, Instant::now())
+    /// Publishes the health of a registered link, from its reactor. Returns whether a suspicion has
+    /// begun or ended.
+    pub(crate) fn set_health(&self, link: &Link, health: Health) -> bool {
+        let was_suspect = link.health.is_suspect();
+        link.health.set(health);
+        match (was_suspect, health == Health::Suspect) {
+            (false, true) => self.suspect_count.fetch_add(1, Ordering::Relaxed),
+            (true, false) => self.suspect_count.fetch_sub(1, Ordering::Relaxed),
+            _ => return false,
+        };
+        true
     }
 
-    /// Whether connections to a server keep going stale while others to it stay up.
+    /// Whether any link is suspect.
+    pub(crate) fn has_suspects(&self) -> bool {
+        self.suspect_count.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether one route connection to a server is suspect while another is steady, as on a path
+    /// that drops large packets. Neither the server's death nor a partition has that effect.
     pub(crate) fn has_stalling_route(&self, server_id: &str) -> bool {
-        self.stalls.lock().keeps_stalling(server_id, Instant::now())
+        if !self.has_suspects() {
+            return false;
+        }
+        let mut pool = self.of_kind(Kind::Router);
+        pool.retain(|route| route.shown.server_id == server_id);
+        pool.iter().any(|route| route.health.is_suspect())
+            && pool.iter().any(|route| route.health.is_steady())
+    }
+
+    /// Whether another process has joined the cluster under the name of a route's server since that
+    /// route was opened, and responds.
+    pub(crate) fn has_successor(&self, route: &Link) -> bool {
+        self.of_kind(Kind::Router).iter().any(|other| {
+            other.id > route.id
+                && other.shown.name_or_id() == route.shown.name_or_id()
+                && other.shown.server_id != route.shown.server_id
+                && !other.health.is_suspect()
+        })
     }
 
     /// Records that a routed server belongs to another cluster of the same name.

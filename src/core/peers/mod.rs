@@ -11,7 +11,6 @@ mod link_limits;
 mod link_log;
 mod links;
 pub(crate) mod mqtt;
-mod route_stalls;
 pub(crate) mod token;
 
 pub use client::{ClientShared, Details, Traits};

@@ -290,6 +290,31 @@ impl<'a> Driver<'a> {
     pub fn new(subscriptions: &'a mut Subscriptions, publisher: &'a mut Publisher) -> Driver<'a> {
         Driver { subscriptions, publisher, turn_ends: None }
     }
+
+    /// Whether `subject` matches subscriptions that pass `counts`, and all are behind suspect links.
+    fn is_behind_suspect_links(
+        &self,
+        account: &str,
+        subject: &[u8],
+        counts: impl Fn(&Subscription) -> bool,
+    ) -> bool {
+        let server = self.publisher.server();
+        if !server.links.has_suspects() {
+            return false;
+        }
+        let Some(account) = server.account(account) else { return false };
+
+        let lookup = || {
+            let mut matches: Matches<Arc<Subscription>> = Matches::new();
+            account.sublist().match_into(subject, &mut matches);
+            let members = matches.queues().iter().flat_map(|group| group.members());
+            let mut counted =
+                matches.plain().iter().chain(members).filter(|it| counts(it)).peekable();
+            counted.peek().is_some()
+                && counted.all(|it| it.link().is_some_and(|link| link.health.is_suspect()))
+        };
+        self.subscriptions.budget.look_up(&account, lookup) == Some(true)
+    }
 }
 
 /// Whether anybody would get a message. The API's `$JS.API.>` matches pull requests and direct gets
@@ -363,6 +388,11 @@ impl Host for Driver<'_> {
         }
     }
 
+    fn reaches(&self, account: &str, subject: &[u8]) -> bool {
+        self.has_interest(account, subject)
+            && !self.is_behind_suspect_links(account, subject, |_| true)
+    }
+
     fn imports_service_of(&self, importer: &str, exporter: &str) -> bool {
         let Some(importer) = self.publisher.server().account(importer) else { return false };
         let is_of_exporter = |import: &Arc<Subscription>| {
@@ -374,8 +404,9 @@ impl Host for Driver<'_> {
     }
 
     fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {
-        let account = self.subscriptions.accounts.get(account);
-        account.is_some_and(|account| account.sublist().has_plain_subscription(subject))
+        let found = self.subscriptions.accounts.get(account);
+        found.is_some_and(|found| found.sublist().has_plain_subscription(subject))
+            && !self.is_behind_suspect_links(account, subject, |it| it.subject() == subject)
     }
 
     fn set_fallback(&mut self, account: &str, address: &str, is_wanted: bool) {

@@ -342,6 +342,11 @@ impl Cluster {
         [(a, b), (b, a)].iter().for_each(|ends| self.proxies[ends].cut());
     }
 
+    /// Silences only the routes between two servers, without closing them.
+    pub fn stall_between(&self, a: usize, b: usize) {
+        [(a, b), (b, a)].iter().for_each(|ends| self.proxies[ends].stall());
+    }
+
     fn gateway_proxies(&self) -> impl Iterator<Item = &Proxy> {
         self.nodes.iter().filter_map(|node| node.gateway_proxy.as_ref())
     }

@@ -1,9 +1,16 @@
 //! Which servers a leafnode connects to, and when.
+//!
+//! While a remote's connection is suspect, its servers are probed: dialed, and left after their
+//! INFO. The connection is replaced only if it stays silent long after the hub has answered a probe.
+//! So an outage of the leafnode's own network, or of the only hub server, discards no messages.
 
 use crate::links::Endpoint;
 use crate::raft::Time;
 use jetstream::util::random::Random;
 use std::time::Duration;
+
+/// The least time that a suspect connection gets to recover while the hub is reachable.
+const REPLACED_AFTER: Duration = Duration::from_secs(30);
 
 /// A configured remote: one connection to any of several servers.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -19,7 +26,7 @@ pub struct RemoteSettings {
 }
 
 /// A request to connect. The driver then calls [`Remotes::failed`], or [`Remotes::connected`] and
-/// later [`Remotes::ended`].
+/// later [`Remotes::ended`]. After a probe, the driver calls only [`Remotes::probed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
     /// The id of the remote.
@@ -30,6 +37,8 @@ pub struct Dial {
     pub attempt: u32,
     /// There was a connection to one of its servers before.
     pub again: bool,
+    /// The connection only tests whether the server answers.
+    pub is_probe: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +46,30 @@ enum State {
     Waits(Time),
     Dialing,
     Connected,
+    /// Connected, but the peer has fallen silent.
+    Suspect(Suspicion),
+    /// The suspect connection is to be closed in favour of a server that answers.
+    Replaced,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Suspicion {
+    since: Time,
+    /// `None` while a probe is under way.
+    next_probe: Option<Time>,
+    /// The hub has answered an earlier probe.
+    has_answer: bool,
+}
+
+impl State {
+    /// When the next dial or probe is due.
+    fn next_dial(self) -> Option<Time> {
+        match self {
+            State::Waits(until) => Some(until),
+            State::Suspect(suspicion) => suspicion.next_probe,
+            State::Dialing | State::Connected | State::Replaced => None,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -99,7 +132,7 @@ impl Remotes {
         }
     }
 
-    /// Whether the remote at index `number` has an established connection.
+    /// Whether the remote at index `number` has an established connection that is not suspect.
     #[must_use]
     pub fn is_connected(&self, number: usize) -> bool {
         self.remotes.get(number).is_some_and(|remote| remote.state == State::Connected)
@@ -133,10 +166,7 @@ impl Remotes {
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         let waiting = self.remotes.iter().filter(|remote| !remote.settings.disabled);
-        let times = waiting.filter_map(|remote| match remote.state {
-            State::Waits(until) => Some(until),
-            State::Dialing | State::Connected => None,
-        });
+        let times = waiting.filter_map(|remote| remote.state.next_dial());
         times.min().filter(|_| !self.stopped)
     }
 
@@ -147,20 +177,22 @@ impl Remotes {
             return due;
         }
         for (remote_id, remote) in self.remotes.iter_mut().enumerate() {
-            if remote.settings.disabled
-                || !matches!(remote.state, State::Waits(until) if until <= now)
-            {
+            if remote.settings.disabled || remote.state.next_dial().is_none_or(|at| at > now) {
                 continue;
             }
             let Some(endpoint) = remote.urls.first().cloned() else { continue };
             // The next attempt is for the next server.
             remote.urls.rotate_left(1);
-            remote.state = State::Dialing;
+            match &mut remote.state {
+                State::Suspect(suspicion) => suspicion.next_probe = None,
+                state => *state = State::Dialing,
+            }
             due.push(Dial {
                 remote_id,
                 endpoint,
                 attempt: remote.failures + 1,
                 again: remote.was_connected,
+                is_probe: remote.state != State::Dialing,
             });
         }
         due
@@ -182,6 +214,47 @@ impl Remotes {
             remote.failures = 0;
             remote.was_connected = true;
             remote.state = State::Connected;
+        }
+    }
+
+    /// Records whether a remote's established connection is suspect. Returns `true` if the caller
+    /// must close the connection, so that another one replaces it.
+    pub fn review(&mut self, remote_id: usize, is_suspect: bool, now: Time) -> bool {
+        let Some(remote) = self.remotes.get_mut(remote_id) else { return false };
+        remote.state = match (remote.state, is_suspect) {
+            (State::Connected, true) => {
+                State::Suspect(Suspicion { since: now, next_probe: Some(now), has_answer: false })
+            }
+            (State::Suspect(_) | State::Replaced, false) => State::Connected,
+            (unchanged, _) => unchanged,
+        };
+        remote.state == State::Replaced
+    }
+
+    /// Records the result of a probe.
+    pub fn probed(&mut self, remote_id: usize, has_answered: bool, now: Time) {
+        let Some(remote) = self.remotes.get_mut(remote_id) else { return };
+        let State::Suspect(suspicion @ Suspicion { next_probe: None, .. }) = &mut remote.state
+        else {
+            return;
+        };
+        if !has_answered {
+            suspicion.next_probe = Some(now + self.reconnect);
+            return;
+        }
+
+        // The server that has answered is dialed next.
+        if let Some(endpoint) = remote.urls.pop() {
+            remote.urls.insert(0, endpoint);
+        }
+        if suspicion.has_answer {
+            remote.state = State::Replaced;
+        } else {
+            // An outage may just have ended. TCP doubles its retransmission timeout, so the
+            // connection can stay silent for as long again.
+            let outage = now.saturating_sub(suspicion.since);
+            suspicion.next_probe = Some(now + outage + REPLACED_AFTER);
+            suspicion.has_answer = true;
         }
     }
 
@@ -252,6 +325,36 @@ mod tests {
             assert!(next >= now + SECOND && next < now + 2 * SECOND);
             now = next;
         }
+    }
+
+    /// The second at which a connection that is suspect from the start is replaced, and the server
+    /// that is dialed then. `b:1` answers from the second `reachable_from` on.
+    fn replacement(reachable_from: u32, recovers_at: u32) -> Option<(u32, String)> {
+        let mut remotes = Remotes::new(vec![settings(&["a:1", "b:1", "c:1"])], SECOND, 1);
+        remotes.due(Time::ZERO);
+        remotes.connected(0);
+        for second in 0..300 {
+            let now = second * SECOND;
+            if remotes.review(0, second < recovers_at, now) {
+                remotes.ended(0, None, now);
+                return Some((second, dialed(&mut remotes, now + SECOND).remove(0).0));
+            }
+            for probe in remotes.due(now) {
+                assert!(probe.is_probe && second < recovers_at);
+                remotes.probed(0, probe.endpoint.address == "b:1" && second >= reachable_from, now);
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn a_suspect_connection_is_replaced_only_long_after_the_hub_has_answered() {
+        const NEVER: u32 = u32::MAX;
+        assert_eq!(replacement(0, NEVER), Some((31, "b:1".to_owned())), "a vanished server");
+        assert_eq!(replacement(0, 25), None, "a stall of one server");
+        assert_eq!(replacement(NEVER, NEVER), None, "no server is reachable");
+        assert_eq!(replacement(60, 130), None, "TCP resumes late after an outage");
+        assert_eq!(replacement(60, NEVER), Some((151, "b:1".to_owned())), "a new address");
     }
 
     #[test]

@@ -276,6 +276,7 @@ impl World {
         let message: u64 = text(payload).parse().expect("a number");
         let describe = |sub: &Arc<Sub>| Target {
             denied: false,
+            is_suspect: false,
             side: if let To::Client(_) = sub.to { Side::Local } else { Side::Route },
             cluster: b"",
             distance: 0,

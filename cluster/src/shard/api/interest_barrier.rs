@@ -106,7 +106,7 @@ fn answering_peers(cx: &ClusterContext<'_>) -> Vec<PeerId> {
     let answers = |peer: &PeerId| {
         *peer != cx.own
             && cx.nodes.takes_work(*peer)
-            && cx.out.has_interest(&cx.settings.system_account, subject(*peer).as_bytes())
+            && cx.out.reaches(&cx.settings.system_account, subject(*peer).as_bytes())
     };
     let near = cx.nodes.iter().filter(|(_, node)| node.cluster == cx.settings.cluster);
     near.map(|(peer, _)| peer).filter(answers).collect()

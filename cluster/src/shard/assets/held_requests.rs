@@ -280,7 +280,7 @@ impl Held {
         if let Some((reply, wanted)) = self.request.counted_pull() {
             // Behind a broken route, the leader may reach a client that this server cannot.
             let moves = leader.is_ok() && self.request.is_pull() && cx.nodes.is_impaired(cx.own);
-            if !moves && !cx.out.has_interest(account, reply) {
+            if !moves && !cx.out.reaches(account, reply) {
                 return parked.park(consumer.clone(), reply, wanted, cx.time);
             }
             // "No responders" does not make its client pull again.

@@ -537,7 +537,7 @@ impl Migrations {
         for peer in raft.members().peers.iter().filter(|peer| **peer != cx.own) {
             let mut subject = format!("{CHECK_PREFIX}{peer}");
             let mut body = &check;
-            if !cx.out.has_interest(system, subject.as_bytes()) {
+            if !cx.out.reaches(system, subject.as_bytes()) {
                 let Some(node) = cx.nodes.get(*peer) else { continue };
                 let endpoint = if raftz.is_some() { "RAFTZ" } else { "HEALTHZ" };
                 subject = format!("$SYS.REQ.SERVER.{}.{endpoint}", node.server_id);
@@ -563,7 +563,7 @@ fn assigns_legacy_peer(step: &MigrationAction, cx: &ClusterContext<'_>) -> bool 
     peers.iter().any(|peer| {
         *peer != cx.own
             && cx.nodes.is_online(*peer)
-            && !cx.out.has_interest(system, parked_pulls::subject(*peer).as_bytes())
+            && !cx.out.reaches(system, parked_pulls::subject(*peer).as_bytes())
     })
 }
 
@@ -658,7 +658,7 @@ pub(crate) fn is_new_go_server(peer: PeerId, cx: &mut ClusterContext<'_>) -> boo
     let subject = format!("{CHECK_PREFIX}{peer}");
     peer != cx.own
         && !cx.nodes.is_old(peer)
-        && !cx.out.has_interest(&cx.settings.system_account, subject.as_bytes())
+        && !cx.out.reaches(&cx.settings.system_account, subject.as_bytes())
 }
 
 /// Replies to a leader's check, if the local replica is complete.

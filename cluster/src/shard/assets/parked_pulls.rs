@@ -158,7 +158,7 @@ impl Parked {
     fn can_pull_again(&self, cx: &ClusterContext<'_>) -> bool {
         // The subscriptions of a server that stops are seen for a moment longer.
         let stays = |peer: &PeerId| *peer == cx.own || cx.nodes.is_online(*peer);
-        cx.out.has_interest(&self.consumer.account, &self.reply)
+        cx.out.reaches(&self.consumer.account, &self.reply)
             && find_leader(&self.consumer, cx).is_ok()
             && cx
                 .meta

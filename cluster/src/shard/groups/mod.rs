@@ -363,7 +363,7 @@ impl Groups {
         !self.has_new_leader
             && self.reachable.iter().all(|((_, account), id)| {
                 let inbox = self.raft(*id).and_then(Raft::leader_inbox);
-                inbox.is_some_and(|(_, inbox)| out.has_interest(account, &inbox.0))
+                inbox.is_some_and(|(_, inbox)| out.reaches(account, &inbox.0))
             })
     }
 
@@ -402,7 +402,7 @@ impl Groups {
             if seen.contains_key(&leader) {
                 continue;
             }
-            if out.has_interest(&leader.1, &inbox.0) {
+            if out.reaches(&leader.1, &inbox.0) {
                 seen.insert(leader, *id);
             } else if self.reachable.contains_key(&leader) {
                 lost.insert(leader);

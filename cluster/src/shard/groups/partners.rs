@@ -170,7 +170,7 @@ impl Partners {
         self.partners.retain(|_, partner| !partner.groups.is_empty());
         for (id, partner) in &mut self.partners {
             let to = subject(*id);
-            if !out.has_interest(account, to.as_bytes()) {
+            if !out.reaches(account, to.as_bytes()) {
                 partner.liveness.set_last_seen(None);
             } else if beats {
                 let mut payload = self.own.to_le_bytes().to_vec();

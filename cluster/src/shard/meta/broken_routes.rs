@@ -108,7 +108,7 @@ pub(crate) fn missed_without_jetstream(cx: &ClusterContext<'_>) -> Vec<PeerId> {
         lacks_jetstream(node)
             && node.cluster == cx.settings.cluster
             && (cx.time < node.seen + MISSED_FOR || cx.nodes.is_impaired(cx.own))
-            && !cx.out.has_interest(system, node.statsz_subject().as_bytes())
+            && !cx.out.reaches(system, node.statsz_subject().as_bytes())
     });
     missed.map(|(peer, _)| peer).collect()
 }

@@ -252,20 +252,20 @@ impl Servers {
         }
     }
 
-    /// A server is offline when the connection to it has closed, or when it does not answer the
-    /// meta leader.
+    /// A server is offline when the connection to it is closed or suspect, or when it does not
+    /// answer the meta leader.
     fn check_presence(&mut self, cx: &mut ClusterContext<'_>) {
         let progress = cx.groups.raft(cx.meta.id()).map(|raft| raft.replicas()).unwrap_or_default();
         let system = &cx.settings.system_account;
         let connected = &mut self.connected;
         cx.nodes.check(cx.own, cx.time, |peer, node| {
-            let has_interest = cx.out.has_interest(system, node.statsz_subject().as_bytes());
-            if has_interest {
+            let is_reached = cx.out.reaches(system, node.statsz_subject().as_bytes());
+            if is_reached {
                 connected.insert(peer);
             }
             let last_seen =
                 progress.iter().find(|found| found.peer == peer).map(|found| found.last_seen);
-            (has_interest || !connected.contains(&peer))
+            (is_reached || !connected.contains(&peer))
                 && last_seen
                     .is_none_or(|last_seen| cx.time < last_seen.max(node.seen) + UNRESPONSIVE)
         });

@@ -215,9 +215,9 @@ impl Gateways {
         true
     }
 
-    /// Whether there is an outbound connection to that cluster.
-    pub fn is_connected(&self, name: &str) -> bool {
-        self.state.lock().outbound.contains_key(name)
+    /// Whether the outbound connection to that cluster exists and is not suspect.
+    pub fn is_responsive(&self, name: &str) -> bool {
+        self.state.lock().outbound.get(name).is_some_and(|link| !link.health.is_suspect())
     }
 
     /// Reports a closed outbound connection to the engine.

@@ -142,6 +142,8 @@ pub struct DialedLeaf {
     pub remote: Arc<Remote>,
     /// The server that was dialed.
     pub endpoint: Endpoint,
+    /// See [`Dial::is_probe`].
+    pub is_probe: bool,
 }
 
 struct Engine {
@@ -289,7 +291,7 @@ impl Leafnodes {
         self.remotes.read().iter().find(|remote| remote.id == remote_id).cloned()
     }
 
-    /// Returns the enabled remotes that have no established connection.
+    /// Returns the enabled remotes whose connection is missing or suspect.
     pub fn unconnected(&self) -> Vec<Arc<Remote>> {
         let mut remotes = self.remotes.read().clone();
         let engine = self.engine.lock();
@@ -317,6 +319,16 @@ impl Leafnodes {
         let result = call(&mut self.engine.lock().remotes, self.started.elapsed());
         self.changed.notify_one();
         result
+    }
+
+    /// See [`Remotes::review`]. A responsive connection does not wake the timer thread.
+    pub(super) fn review(&self, remote_id: usize, is_suspect: bool) -> bool {
+        let now = self.started.elapsed();
+        let is_replaced = self.engine.lock().remotes.review(remote_id, is_suspect, now);
+        if is_suspect {
+            self.changed.notify_one();
+        }
+        is_replaced
     }
 
     /// Where leafnodes can connect: here, and to other servers of the cluster.
@@ -370,7 +382,7 @@ impl Leafnodes {
 
     fn dial_in_thread(&self, server: &Arc<ServerConnections>, due: Dial) {
         let own = server.clone();
-        let remote_id = due.remote_id;
+        let Dial { remote_id, is_probe, .. } = due;
         let thread = std::thread::Builder::new().name("dial".to_owned());
         let started = thread.spawn(move || {
             if let Some(leafnodes) = own.leafnodes() {
@@ -379,6 +391,14 @@ impl Leafnodes {
         });
         if let Err(e) = started {
             log_error!(server.core().log, "No thread to connect as a leafnode: {e}");
+            self.dial_failed(remote_id, is_probe);
+        }
+    }
+
+    fn dial_failed(&self, remote_id: usize, is_probe: bool) {
+        if is_probe {
+            self.with(|remotes, now| remotes.probed(remote_id, false, now));
+        } else {
             self.with(|remotes, now| remotes.failed(remote_id, now));
         }
     }
@@ -397,7 +417,12 @@ impl Leafnodes {
     }
 
     fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
-        let Some(remote) = self.begin_dial(server, due.remote_id) else { return };
+        let remote = if due.is_probe {
+            self.remote(due.remote_id)
+        } else {
+            self.begin_dial(server, due.remote_id)
+        };
+        let Some(remote) = remote else { return };
 
         let name = &due.endpoint.address;
         let options = server.core().options();
@@ -414,7 +439,7 @@ impl Leafnodes {
 
         match dialed {
             Ok(socket) => {
-                let dialed = DialedLeaf { remote, endpoint: due.endpoint };
+                let dialed = DialedLeaf { remote, endpoint: due.endpoint, is_probe: due.is_probe };
                 hand_over(server, ConnectionOrigin::Leaf(Some(Box::new(dialed))), socket);
             }
             Err(error) => {
@@ -423,9 +448,9 @@ impl Leafnodes {
                     "Error trying to connect as leafnode to remote server \"{name}\" (attempt \
                      {attempt}): {error}"
                 );
-                let reported = is_reported(&options, attempt, due.again);
+                let reported = !due.is_probe && is_reported(&options, attempt, due.again);
                 log.at_level(if reported { Level::Error } else { Level::Debug }, text);
-                self.with(|remotes, now| remotes.failed(due.remote_id, now));
+                self.dial_failed(due.remote_id, due.is_probe);
             }
         }
     }

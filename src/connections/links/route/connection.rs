@@ -403,9 +403,6 @@ impl LinkInput for Route {
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
                 log_error!(self.link_state, "Route Error {text}");
-                if text.contains("Stale Connection") {
-                    self.link_state.record_stale();
-                }
                 self.link_state.close(io, ClosedState::ParseError);
             }
             Op::Connect(json) => match PeerConnect::decode(json) {

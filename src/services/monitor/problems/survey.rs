@@ -71,13 +71,15 @@ impl Survey {
     }
 
     fn add_links(&mut self, server: &ServerServices) {
-        let down =
-            |link: String| Finding::new(Kind::LinkDown, "It is not connected.").with_item(link);
+        let down = |link: String| {
+            Finding::new(Kind::LinkDown, "The link is not connected, or its peer does not respond.")
+                .with_item(link)
+        };
         if let Some(gateways) = server.connections().gateways() {
             let options = server.core().options();
             let names = options.gateway.remotes.iter().map(|remote| &remote.name);
             let missing =
-                names.filter(|it| **it != options.gateway.name && !gateways.is_connected(it));
+                names.filter(|it| **it != options.gateway.name && !gateways.is_responsive(it));
             self.findings.extend(missing.map(|name| down(format!("gateway {name}"))));
         }
 

@@ -144,8 +144,10 @@ pub(super) fn gather(server: &ServerServices) -> Gathered {
         }
     }
     for link in server.core().links.of_kind(Kind::Router) {
-        servers.entry(link.shown.server_name.clone()).or_default().id =
-            link.shown.server_id.clone();
+        let report = servers.entry(link.shown.server_name.clone()).or_default();
+        if !link.health.is_suspect() {
+            report.id.clone_from(&link.shown.server_id);
+        }
     }
     let info = server.core().info();
     let own = ServerReport { id: info.server_id.clone(), is_own: true, ..ServerReport::default() };

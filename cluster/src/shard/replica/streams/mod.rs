@@ -442,7 +442,7 @@ impl StreamReplica {
     fn is_led_by_go_server(&self, cx: &ClusterContext<'_>) -> bool {
         cx.groups.raft(self.id).and_then(Raft::leader_inbox).is_some_and(|(leader, inbox)| {
             !cx.has_extensions(leader)
-                && cx.out.has_interest(cx.groups.traffic_account(self.id), &inbox.0)
+                && cx.out.reaches(cx.groups.traffic_account(self.id), &inbox.0)
         })
     }
 

@@ -29,8 +29,8 @@ use crate::connections::links::interest::{InterestSender, subscribed};
 use crate::connections::links::remote::RemoteInterest;
 use crate::connections::links::route::manager::{TRACES_SINCE, mode, thresholds};
 use crate::connections::links::state::{
-    AccountTraffic, HANDSHAKE, LinkState, TIMER_HANDSHAKE, TIMER_SEND_INTEREST, closed_state,
-    login_time,
+    AccountTraffic, HANDSHAKE, LinkState, TIMER_HANDSHAKE, TIMER_SEND_INTEREST, TIMER_WATCHDOG,
+    closed_state, login_time,
 };
 use crate::connections::links::tls::LinkTls;
 use crate::connections::links::traced::may_be_traced;
@@ -328,6 +328,7 @@ impl Leaf {
 
         io.arm(TIMER_HANDSHAKE, millis(timeout));
         if let Some(dialed) = &leaf.dialed
+            && !dialed.is_probe
             && !leaf.leafnodes.record_connection(&dialed.remote, reactor, io.egress().token())
         {
             // A reload removed or changed the remote during the dial.
@@ -758,6 +759,10 @@ impl Leaf {
             }
             TIMER_PARKED_PULLS => self.end_parked_pulls(),
             TIMER_SEND_INTEREST => self.notify(io),
+            TIMER_WATCHDOG => {
+                self.link_state.timer(io, kind);
+                self.review_suspicion(io);
+            }
             _ => self.link_state.timer(io, kind),
         }
     }
@@ -793,6 +798,13 @@ impl Leaf {
 
         io.hand_over_now();
         let reason = self.link_state.ended(cause);
+        if let Some(probe) = self.dialed.as_ref().filter(|dialed| dialed.is_probe) {
+            let has_answered = self.info.is_some();
+            return self
+                .leafnodes
+                .with(|remotes, now| remotes.probed(probe.remote.id, has_answered, now));
+        }
+
         if self.websocket.is_some() {
             // A reply that is no upgrade has been logged as the layer's error.
             if self.dialed.is_some()

@@ -37,6 +37,13 @@ impl Leaf {
         }
 
         let Some(dialed) = &self.dialed else { return };
+        if dialed.is_probe {
+            if validate_info(&info).is_ok() {
+                self.info = Some(Box::new(info));
+            }
+            return self.link_state.close(io, ClosedState::ClientClosed);
+        }
+
         let remote_id = dialed.remote.id;
         let is_websocket = self.websocket.is_some();
         let urls = if is_websocket { &info.ws_connect_urls } else { &info.leafnode_urls };
@@ -166,7 +173,7 @@ impl Leaf {
 
     /// Adds the remote's credentials to a CONNECT, and signs the nonce if the remote has a seed.
     pub(super) fn sign(&self, connect: &mut LeafConnect, nonce: &str) -> Result<(), String> {
-        let Some(DialedLeaf { remote, endpoint }) = self.dialed.as_deref() else {
+        let Some(DialedLeaf { remote, endpoint, .. }) = self.dialed.as_deref() else {
             return Ok(());
         };
         let options = &remote.options;
@@ -254,6 +261,15 @@ impl Leaf {
         self.bind(io, bound, &domain);
         self.leafnodes.with(|remotes, _| remotes.connected(remote_id));
         self.limit_payloads(welcome);
+    }
+
+    /// Has the hub probed while a dialed connection is suspect, and closes the connection once a
+    /// replacement is found.
+    pub(super) fn review_suspicion(&mut self, io: &mut Io<'_>) {
+        let Some(dialed) = &self.dialed else { return };
+        if self.leafnodes.review(dialed.remote.id, self.link_state.is_suspect()) {
+            self.link_state.close_stale(io);
+        }
     }
 
     /// Keeps messages off the link for whose size the dialed server would close it.
