@@ -414,6 +414,10 @@ fn a_leafnode_without_the_system_account_mirrors_a_bucket_of_its_hub() {
         info["state"]["last_seq"] == 20 && info["state"]["messages"] == 10
     });
 
+    // The edge reads its copy under the origin's name.
+    let got = edge.request("$JS.API.DIRECT.GET.S.S", "");
+    assert_eq!([got.value("Nats-Stream"), got.value("Nats-Sequence")], ["M", "20"]);
+
     // A backup crosses the connection too.
     edge.subscribe("backup");
     hub.wait_for_interest(0, "A", "backup");

@@ -44,7 +44,7 @@ impl Withdrawal {
 /// The stream whose direct gets a mirror is configured to answer.
 fn origin_of(config: &StreamConfig) -> Option<&str> {
     let mirror = config.mirror.as_ref()?;
-    (config.mirror_direct && mirror.external.is_none()).then_some(mirror.name.as_str())
+    config.mirror_direct.then_some(mirror.name.as_str())
 }
 
 /// The filters for which a mirror keeps every message of its origin, under the same subject.
