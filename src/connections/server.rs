@@ -349,8 +349,15 @@ impl ServerConnections {
     /// Applies the new options to every connection, and blocks until all reactors are done.
     pub fn reload_connections(&self, reloaded: Reloaded) {
         let reloaded = Arc::new(reloaded);
+        self.reactors.notify_all(|| ReactorMessage::Reloaded(reloaded.clone()));
+        self.await_notices();
+    }
+
+    /// Blocks until every reactor has handled the notices and messages that were sent to it so far,
+    /// or until the server shuts down. A reactor must not call this method.
+    pub(crate) fn await_notices(&self) {
         let (done, all_done) = mpsc::channel();
-        self.reactors.notify_all(|| ReactorMessage::Reloaded(reloaded.clone(), done.clone()));
+        self.reactors.notify_all(|| ReactorMessage::Barrier(done.clone()));
         drop(done);
         // Each reactor drops its end when it is done. One that has stopped never takes the message.
         let look_again = std::time::Duration::from_millis(100);

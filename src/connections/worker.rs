@@ -55,9 +55,10 @@ pub enum ReactorMessage {
     Notice(Token, Notice),
     /// The result of a TLS handshake step run on another thread, with any certificate refusal.
     HandshakeStepped(Token, Handshake, Refusal),
-    /// The options have changed. The reactor drops the sender when it has updated all its
-    /// connections.
-    Reloaded(Arc<Reloaded>, mpsc::Sender<()>),
+    /// The options have changed.
+    Reloaded(Arc<Reloaded>),
+    /// The reactor drops the sender, which shows that it has handled all earlier messages.
+    Barrier(mpsc::Sender<()>),
     /// An event for an MQTT connection.
     Mqtt(Token, Box<mqtt::Event>),
     /// Announce lame duck mode to one client.
@@ -671,7 +672,7 @@ impl Service for Worker {
                     }
                 });
             }
-            ReactorMessage::Reloaded(reloaded, done) => {
+            ReactorMessage::Reloaded(reloaded) => {
                 self.fanout.drop_when_gated = self.server.core().settings().drop_when_gated;
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Client(c) => c.reloaded(io, &reloaded),
@@ -684,8 +685,8 @@ impl Service for Worker {
                     Connection::Gateway(gateway) => gateway.reloaded(io),
                     Connection::Opening(_) => {}
                 });
-                drop(done);
             }
+            ReactorMessage::Barrier(done) => drop(done),
             ReactorMessage::Mqtt(token, event) => core.with(self, token, |worker, conn, io| {
                 if let Connection::Mqtt(connection) = conn {
                     connection.event(&mut worker.reactor_context(), io, *event);

@@ -551,3 +551,36 @@ fn imports_are_there_for_everybody_who_comes_at_once_after_a_start() {
         }
     }
 }
+
+/// The response overtook the reactors, which update the subscriptions of their own connections.
+#[test]
+fn a_changed_import_is_in_force_when_its_update_is_confirmed() {
+    let realm = Realm::new();
+    let (mut exporter, mut importer) = (Tenant::new("exporter"), Tenant::new("importer"));
+    let export = stream("news.>");
+    exporter.claims.account.exports = vec![export.clone()];
+    let server = realm.server(&[&exporter, &importer]);
+    let mut subscriber = importer.user().accepted(&server);
+    let mut publisher = exporter.user().accepted(&server);
+    let _spreads_connections_over_reactors = exporter.user().accepted(&server);
+    let mut admin = realm.admin(&server);
+    // So many subscriptions keep the subscriber's reactor busy after each update.
+    (0..2_000).for_each(|n| subscriber.send(format!("SUB news.{n} {n}\r\n")));
+    subscriber.expect_nothing();
+
+    let update = format!("$SYS.REQ.ACCOUNT.{}.CLAIMS.UPDATE", importer.id());
+    for round in 0..20 {
+        let imports = round % 2 == 0;
+        importer.claims.account.imports =
+            Vec::from_iter(imports.then(|| import(&exporter, &export)));
+        let response = admin.ask_json(&update, &realm.token(&importer));
+        assert_eq!(response["data"]["message"], "jwt updated");
+
+        publisher.send("PUB news.1999 0\r\n\r\n");
+        publisher.expect_nothing();
+        if imports {
+            assert_eq!(subscriber.message().0, "MSG news.1999 1999 0");
+        }
+        subscriber.expect_nothing();
+    }
+}

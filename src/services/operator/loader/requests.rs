@@ -226,6 +226,8 @@ impl AccountLoader {
     pub(super) fn respond(&mut self, reply: &[u8], outcome: UpdateOutcome<&str>) {
         updates::log(&self.server.core().log, &outcome);
         if !reply.is_empty() {
+            // Each connection applies changed imports, limits and revocations on its own reactor.
+            self.server.connections().await_notices();
             let body = updates::encode(self.server_part(), &outcome);
             self.send(reply, b"", &body);
         }
