@@ -380,3 +380,40 @@ fn a_forbidden_acknowledgement_or_response_is_dropped_and_the_link_stays() {
         l> LMSG %ack 1|y
         a< MSG %ack 1 1|y"#);
 }
+
+/// The leafnode knew of no interest in the reply subject, and its export list forbade the response.
+#[test]
+fn allow_responses_lets_a_service_on_a_leafnode_respond() {
+    for publish in ["", "publish: events,", "publish: { deny: \">\" },"] {
+        run(&format!(
+            r#"let accounts accounts=SYS account=X{{more: [{{ user: l, password: p, \
+                permissions: {{ {publish} subscribe: svc, allow_responses: {{ max: 2 }} }} }}]}}
+            start FAR gateway=US %accounts
+            start H gateway=EU:FAR hub %accounts
+            start L remote=l@H{{deny_exports: private}}
+            ours H,L
+            sub service L svc
+            ask H,FAR/x svc => service
+            close service
+            interest H svc 0
+            remember L
+            client a H/x
+            client l L
+            a> SUB inbox.* 1
+            a> SUB private 2
+            l> SUB svc 1
+            interest H svc 1
+            a> PUB svc private 0|
+            a> PUB svc inbox.1 0|
+            a> PUB svc inbox.2 0|
+            l~ MSG svc 1 inbox.2
+            l: PUB private 1~0~PUB inbox.0 1~0~PUB inbox.1 1~1~PUB inbox.1 1~2~PUB inbox.1 1~3~PUB inbox.2 1~4~
+            a< MSG inbox.1 1 1|1
+            a< MSG inbox.1 1 1|2
+            a< MSG inbox.2 1 1|4
+            interest L inbox.1 0
+            interest L inbox.2 1
+            same L"#
+        ));
+    }
+}

@@ -215,6 +215,11 @@ json_message! {
         /// The server is ours, 0.2 or later. It takes a consumer's reply subjects with a routing
         /// prefix, also through its imports, and messages that are for queue groups only.
         link_extensions: bool = "link_extensions" if set,
+        /// The responses to each request that `allow_responses` permits a leafnode: 0 for none,
+        /// negative for any number. Only our servers send and read this field.
+        max_responses: i64 = "max_responses" if set,
+        /// The time for those responses in nanoseconds; 0 for no limit.
+        response_ttl: u64 = "response_ttl" if set,
     }
 }
 

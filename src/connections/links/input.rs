@@ -122,7 +122,7 @@ pub(super) fn for_delivery<'a>(
 }
 
 /// Splits a `$JS.ACK.…@subject` reply into the reply proper and the subject shown to subscribers.
-fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(super) fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     // Behind a gateway, the reply of a consumer that is new has the way back in front.
     let ack = routed_reply(reply).map_or(reply, |far| far.subject);
     if !ack.starts_with(b"$JS.ACK.") {

@@ -377,6 +377,7 @@ impl LinkState {
             name_hash: String::new(),
             peer: None,
             responses: None,
+            responses_to_hub: None,
             shown,
         }
     }

@@ -6,6 +6,7 @@
 
 use super::permission_cache::PermissionCache;
 use super::permissions::Permissions;
+use crate::base::config::options::auth::ResponsePermission;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,6 +28,14 @@ struct AllowedReply {
     since: Instant,
     /// Negative while responses to earlier requests are left.
     uses: i64,
+}
+
+impl AllowedReply {
+    fn is_usable(&self, limits: &ResponsePermission, now: Instant) -> bool {
+        let exhausted = limits.max_messages > 0 && self.uses >= limits.max_messages;
+        let expired = limits.expires.is_some_and(|ttl| now.duration_since(self.since) > ttl);
+        !exhausted && !expired
+    }
 }
 
 /// The delivery filter of one connection.
@@ -129,8 +138,8 @@ impl DeliveryFilter {
     }
 
     /// Like [`DeliveryFilter::delivered`], but adds to a grant that is still good. An MQTT client
-    /// names one Response Topic in all its requests.
-    pub fn delivered_response_topic(&mut self, reply: &[u8], now: Instant) {
+    /// names one Response Topic in all its requests, and a leafnode serves many requesters.
+    pub fn add_grant(&mut self, reply: &[u8], now: Instant) {
         if let Some(limits) = self.permissions.responses()
             && let Some(grant) = self.replies.get_mut(reply)
             && limits.expires.is_none_or(|ttl| now.duration_since(grant.since) <= ttl)
@@ -157,15 +166,17 @@ impl DeliveryFilter {
         true
     }
 
+    /// Whether [`DeliveryFilter::takes_reply`] would accept the subject.
+    pub fn has_grant(&self, subject: &[u8], now: Instant) -> bool {
+        let grant = self.replies.get(subject).zip(self.permissions.responses());
+        grant.is_some_and(|(grant, limits)| grant.is_usable(limits, now))
+    }
+
     fn prune(&mut self, now: Instant) {
         self.deliveries_since_prune = 0;
         self.last_prune = Some(now);
         let Some(limits) = self.permissions.responses() else { return };
-        self.replies.retain(|_, reply| {
-            let exhausted = limits.max_messages > 0 && reply.uses >= limits.max_messages;
-            let expired = limits.expires.is_some_and(|ttl| now.duration_since(reply.since) > ttl);
-            !exhausted && !expired
-        });
+        self.replies.retain(|_, reply| reply.is_usable(limits, now));
         self.reply_bytes = self.replies.keys().map(|subject| subject.len()).sum();
     }
 }
@@ -239,8 +250,8 @@ mod tests {
         for (seconds, allowed) in [(10, 4), (11, 2)] {
             let now = start + Duration::from_secs(seconds);
             let mut s = delivery_filter(responses(2, Some(10)), &[], &[]);
-            s.delivered_response_topic(b"inbox", start);
-            s.delivered_response_topic(b"inbox", now);
+            s.add_grant(b"inbox", start);
+            s.add_grant(b"inbox", now);
             assert_eq!((0..9).filter(|_| s.takes_reply(b"inbox", now)).count(), allowed);
         }
     }

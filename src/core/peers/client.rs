@@ -388,7 +388,7 @@ impl ClientShared {
     #[cold]
     pub(crate) fn delivered_response_topic(&self, reply: &[u8]) {
         if let Some(delivery_filter) = &mut *self.delivery_filter.lock() {
-            delivery_filter.delivered_response_topic(reply, Instant::now());
+            delivery_filter.add_grant(reply, Instant::now());
         }
     }
 

@@ -10,7 +10,7 @@ use crate::core::delivery::{FORBIDDEN_MARK, OwnedMessage};
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share, ShownSubject};
 use crate::core::peers::{ClientShared, LinkLimits, LinkLog};
 use cluster::links::forwarding::Side;
-use cluster::links::leafnodes::rules::mqtt_records;
+use cluster::links::leafnodes::rules::{mqtt_records, without_route};
 use cluster::links::watchdog::Health;
 use eventloop::{Egress, Stager};
 use parking_lot::Mutex;
@@ -189,6 +189,8 @@ pub struct Link {
     pub peer: Option<Arc<ClientShared>>,
     /// For a leafnode with response permissions: the reply subjects that it may respond to.
     pub responses: Option<Mutex<delivery_filter::DeliveryFilter>>,
+    /// For a hub that gives this server response permissions: the reply subjects of its requests.
+    pub responses_to_hub: Option<Mutex<delivery_filter::DeliveryFilter>>,
     /// For monitoring.
     pub shown: Shown,
 }
@@ -289,7 +291,9 @@ impl Link {
         let subject = message.routed_by();
         if subject.is_empty()
             || self.egress.is_closed()
-            || (queues.is_empty() && !self.filter.sends(account.name.as_bytes(), subject))
+            || (queues.is_empty()
+                && !self.filter.sends(account.name.as_bytes(), subject)
+                && !self.takes_response(subject))
             || self.peer.as_ref().is_some_and(|peer| is_unreadable(peer, message))
         {
             return None;
@@ -308,6 +312,12 @@ impl Link {
         }
 
         self.stage(stager, account, origin, message, queues, share)
+    }
+
+    /// Whether the hub permits a response on this subject; uses the grant.
+    fn takes_response(&self, subject: &[u8]) -> bool {
+        let Some(grants) = &self.responses_to_hub else { return false };
+        grants.lock().takes_reply(without_route(subject), Instant::now())
     }
 
     /// Whether this reply subject may get a routing prefix. Behind one, the imports of a Go server
@@ -330,7 +340,7 @@ impl Link {
         if let Some(responses) = &self.responses
             && !message.reply.is_empty()
         {
-            responses.lock().delivered(message.reply, Instant::now());
+            responses.lock().add_grant(message.reply, Instant::now());
         }
 
         let with_headers = message.header_len > 0 && self.headers;

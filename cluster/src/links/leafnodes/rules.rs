@@ -121,7 +121,8 @@ pub fn is_ack_or_response(subject: &[u8]) -> bool {
 }
 
 /// The subject without the prefix of a routed reply.
-fn without_route(subject: &[u8]) -> &[u8] {
+#[must_use]
+pub fn without_route(subject: &[u8]) -> &[u8] {
     routed_reply(subject).map_or(subject, |way| way.subject)
 }
 
@@ -194,6 +195,12 @@ impl Subjects {
         !self.is_listed(&self.deny, subject)
             && !self.is_listed(&self.own_deny, subject)
             && self.allow_list(subject).is_none_or(|list| self.is_listed(list, subject))
+    }
+
+    /// Whether only the user's lists forbid a subject, so that `allow_responses` can permit it.
+    #[must_use]
+    pub fn needs_grant(&self, subject: &[u8]) -> bool {
+        !self.allow_message(subject) && !self.is_listed(&self.own_deny, subject)
     }
 
     /// Whether a message may cross for plain subscriptions or for one of the queue groups that it

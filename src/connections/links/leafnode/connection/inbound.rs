@@ -272,7 +272,7 @@ impl Leaf {
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
 
-        let welcome = Info {
+        let mut welcome = Info {
             connect_info: true,
             max_payload: max_payload(server.core(), &account, &self.login),
             remote_account: account.name.clone(),
@@ -281,6 +281,9 @@ impl Leaf {
             import: subscribe.clone(),
             ..self.own_info()
         };
+        if let Some(limits) = permissions.as_deref().and_then(Permissions::responses) {
+            responses::announce_limits(limits, &mut welcome);
+        }
         self.send_info(io, &welcome);
 
         let mut rules =
@@ -296,6 +299,7 @@ impl Leaf {
         let bound = Bound {
             rules,
             responses,
+            responses_to_hub: None,
             hub: !connect.is_hub,
             isolated: connect.isolate || options.leafnode.isolate_interest,
             headers: connect.headers && server.core().info().headers,

@@ -46,7 +46,8 @@ impl Leaf {
         let max = established.max_subscriptions;
         let cluster = &established.origin;
         let is_new = self.interest.weight(what.subject, what.queue, cluster) == 0;
-        if is_new && usize::try_from(max).is_ok_and(|max| self.interest.count() >= max) {
+        let count = self.interest.count().saturating_sub(established.reply_interest.len());
+        if is_new && usize::try_from(max).is_ok_and(|max| count >= max) {
             let text = "maximum subscriptions exceeded";
             self.link_state.account_error(&established.account, format_args!("{text}"));
             return self.link_state.send_error(io, text);
@@ -173,6 +174,7 @@ impl LinkInput for Leaf {
         input: &mut Input<'_>,
         message: &link::Message<'_>,
     ) {
+        self.expect_responses(io, message);
         let Some(established) = &self.established else { return };
         self.interest.flush();
 
@@ -185,7 +187,9 @@ impl LinkInput for Leaf {
             // A response may come with or without the routing prefix of its request.
             let plain = routed_reply(message.subject).map_or(message.subject, |way| way.subject);
             if !responses.is_some_and(|a| a.lock().takes_reply(plain, Instant::now())) {
-                if rules::is_ack_or_response(message.subject) {
+                // A grant can expire here while the response is in transit.
+                let may_be_late = responses.is_some() && established.link.has_extensions;
+                if may_be_late || rules::is_ack_or_response(message.subject) {
                     return self.drop_forbidden(message.subject);
                 }
                 return self.violation(io, "Publish", message.subject);

@@ -11,6 +11,7 @@ mod inbound;
 mod messages;
 mod reload;
 mod requests;
+mod responses;
 mod solicit;
 mod trust;
 
@@ -85,6 +86,9 @@ const TIMER_PARKED_PULLS: u8 = 9;
 /// lost themselves. A client must not be told by both.
 const PARKED_PULLS_DELAY: Duration = Duration::from_secs(2);
 
+/// Grants of `allow_responses` may have ended.
+const TIMER_RESPONSES: u8 = 10;
+
 /// The largest payload that a spoke accepts from the hub that it has dialed, in bytes. The hub is
 /// not told the spoke's own limit, and its JetStream replies can exceed any `max_payload`.
 const MAX_PAYLOAD_OF_HUB: i32 = 128 << 20;
@@ -123,6 +127,8 @@ struct Established {
     trust: trust::PeerTrust,
     /// The lower one of the account's and the user's limits; negative for none.
     max_subscriptions: i64,
+    /// The reply subjects that count as the hub's interest; see [`responses`].
+    reply_interest: BTreeSet<Box<[u8]>>,
 }
 
 /// The results of the handshake, needed to bind a peer to an account.
@@ -132,6 +138,7 @@ struct Bound {
     /// The user's permissions, if they allow responses to subjects that it may not otherwise
     /// publish to.
     responses: Option<Arc<Permissions>>,
+    responses_to_hub: Option<delivery_filter::DeliveryFilter>,
     hub: bool,
     isolated: bool,
     headers: bool,
@@ -601,6 +608,7 @@ impl Leaf {
             responses: bound
                 .responses
                 .map(|permissions| Mutex::new(delivery_filter::DeliveryFilter::new(permissions))),
+            responses_to_hub: bound.responses_to_hub.map(Mutex::new),
             ..self.link_state.new_link(io, shown)
         });
 
@@ -647,6 +655,7 @@ impl Leaf {
             checks_reads: false,
             trust: trust::PeerTrust::default(),
             max_subscriptions: -1,
+            reply_interest: BTreeSet::new(),
         };
         self.established = Some(Box::new(established));
         self.stage = LeafPhase::Established;
@@ -757,6 +766,7 @@ impl Leaf {
                 let reason = ClosedState::AuthenticationExpired;
                 self.link_state.refuse(io, "User Authentication Expired", reason);
             }
+            TIMER_RESPONSES => self.sweep_reply_interest(io),
             TIMER_PARKED_PULLS => self.end_parked_pulls(),
             TIMER_SEND_INTEREST => self.notify(io),
             TIMER_WATCHDOG => {

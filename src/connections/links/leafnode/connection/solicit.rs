@@ -236,6 +236,7 @@ impl Leaf {
         let bound = Bound {
             rules,
             responses: None,
+            responses_to_hub: responses::announced_grants(welcome),
             hub: options.hub,
             isolated: options.local_isolation || server.core().options().leafnode.isolate_interest,
             headers: first.headers && server.core().info().headers,
