@@ -132,7 +132,7 @@ fn refused_by(wire: &mut Wire) {
 #[test]
 fn the_service_is_told_of_the_certificate_and_whom_it_goes_back_to() {
     let issuer = KeyPair::new_account();
-    let authority = Authority::new();
+    let authority = Authority::named("staff");
     let (files, ca) = (authority.server_config(), authority.ca_config());
     let server = Server::start(&format!(
         "server_name: T\nallow_non_tls: true\ntls {{ {files}, {ca}, verify: true }}\n\
@@ -142,7 +142,10 @@ fn the_service_is_told_of_the_certificate_and_whom_it_goes_back_to() {
         issuer.public_key()
     ));
     let mut service = Service::new(&server, issuer, AUTH);
-    let setup = Setup::new(&authority).with_certificate(&authority.client("example.com"));
+    // An authority of the client's own making was reported as verified, because its name matched.
+    let mut pair = authority.client("example.com");
+    pair.chain.push_str(&Authority::named("staff").pem());
+    let setup = Setup::new(&authority).with_certificate(&pair);
     let address = server.address();
     let client = std::thread::spawn(move || Secure::try_client(address, &setup, ""));
     let requested = service.next();

@@ -1,13 +1,15 @@
-//! What checking a certificate's status needs to know of it.
+//! A parsed certificate, for verifying its chain and checking its status.
 
 use super::signature::{self, PublicKey, SignatureKind};
-use crate::base::tls::dn;
+use crate::base::tls::extensions::Extensions;
+use crate::base::tls::{certificates, dn};
 use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::der_parser::asn1_rs::Any;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
+use x509_parser::x509::X509Version;
 
 /// The access method that names a responder.
 const RESPONDER: &str = "1.3.6.1.5.5.7.48.1";
@@ -16,7 +18,7 @@ const TLS_FEATURE: &str = "1.3.6.1.5.5.7.1.24";
 /// The TLS extension that asks for a status.
 const STATUS_REQUEST: u8 = 5;
 
-/// The fields of an X.509 certificate that OCSP needs.
+/// The fields of an X.509 certificate that verification and OCSP need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
     /// The whole certificate in DER.
@@ -43,6 +45,12 @@ pub struct Certificate {
     pub issuer_text: String,
     /// When it begins and ends, in seconds since the epoch.
     pub validity: (i64, i64),
+    /// The certificate is of a version that has no extensions.
+    pub(crate) is_before_version_3: bool,
+    /// The names and restrictions of the certificate.
+    pub(crate) extensions: Extensions,
+    /// The text for the operator, if the key is too short to be used.
+    pub(crate) short_key: Option<String>,
     signed: Vec<u8>,
     signature: Vec<u8>,
     signature_kind: SignatureKind,
@@ -52,7 +60,16 @@ impl Certificate {
     /// Takes a certificate apart; `None` if it is malformed.
     #[must_use]
     pub fn parse(der: &[u8]) -> Option<Certificate> {
-        let (_, parsed) = X509Certificate::from_der(der).ok()?;
+        let ([], parsed) = X509Certificate::from_der(der).ok()? else { return None };
+        let is_before_version_3 = match parsed.version() {
+            X509Version::V3 => false,
+            X509Version::V1 | X509Version::V2 if parsed.extensions().is_empty() => true,
+            _ => return None,
+        };
+        let has_negative_serial = *parsed.raw_serial().first()? >= 0x80;
+        if has_negative_serial || parsed.signature_algorithm != parsed.tbs_certificate.signature {
+            return None;
+        }
 
         let mut responders = Vec::new();
         let mut must_staple = false;
@@ -87,6 +104,9 @@ impl Certificate {
             subject_text: dn::regrouped(parsed.subject()),
             issuer_text: dn::regrouped(parsed.issuer()),
             validity: (validity.not_before.timestamp(), validity.not_after.timestamp()),
+            is_before_version_3,
+            extensions: Extensions::of(&parsed)?,
+            short_key: certificates::short_rsa_key(&parsed),
             signed: parsed.tbs_certificate.as_ref().to_vec(),
             signature: parsed.signature_value.data.to_vec(),
             signature_kind: SignatureKind::of(&parsed.signature_algorithm),

@@ -4,7 +4,7 @@
 //! * [`request`], [`response`], [`fetch`]: asking a responder;
 //! * [`responder_limiter`]: how long responders are waited for;
 //! * [`staple`]: the server's own certificate, and the thread that keeps its staple fresh;
-//! * [`chains`], [`peer`]: whether a client's certificates are good;
+//! * [`peer`]: whether a client's certificates are good;
 //! * [`cache`]: what responders said of them.
 //!
 //! A reactor never waits: a handshake that may have to ask a responder is carried out by a thread
@@ -12,7 +12,6 @@
 
 pub(crate) mod cache;
 pub mod certificate;
-pub(crate) mod chains;
 pub(crate) mod fetch;
 pub(crate) mod peer;
 pub mod request;
@@ -123,17 +122,16 @@ impl Ocsp {
         }
     }
 
-    /// Whether a client that presented these certificates is let in. May wait for responders.
+    /// Whether a client with these verified chains is let in. May wait for responders.
     ///
     /// # Errors
     /// The reason, if the client is refused.
     pub fn check_client(
         &self,
         options: &OcspPeerOptions,
-        presented: &[Certificate],
-        trusted: &[Certificate],
+        chains: &[Vec<&Certificate>],
     ) -> Result<(), &'static str> {
-        self.check_peer(("Client", REJECTED), options, presented, trusted)
+        self.check_peer(("Client", REJECTED), options, chains)
     }
 
     /// Checks the OCSP status of a peer's certificates. May wait for responders. Events call the
@@ -145,11 +143,9 @@ impl Ocsp {
         &self,
         (kind, rejected): (&'static str, &'static str),
         options: &OcspPeerOptions,
-        presented: &[Certificate],
-        trusted: &[Certificate],
+        chains: &[Vec<&Certificate>],
     ) -> Result<(), &'static str> {
         let now = Timestamp::now();
-        let chains = chains::chains(presented, trusted, now.as_second());
         let timeout = if options.ca_timeout.is_zero() { CA_TIMEOUT } else { options.ca_timeout };
         let disabled_cache = || {
             let nothing = crate::base::config::options::ocsp::OcspCacheOptions {
@@ -178,7 +174,7 @@ impl Ocsp {
             now,
         };
 
-        if verifier.admits(&chains) {
+        if verifier.admits(chains) {
             return Ok(());
         }
         match (chains.first().and_then(|chain| chain.first()), self.events.get()) {

@@ -9,13 +9,13 @@
 
 use super::cache::write_and_rename;
 use super::certificate::Certificate;
-use super::chains::chains;
 use super::fetch::Fetcher;
 use super::request::request;
 use super::response::{Response, Status};
 use crate::base::config::options::ocsp::{OcspMode, OcspOptions};
 use crate::base::logging::Logger;
 use crate::base::process::errno::error_text;
+use crate::base::tls::trust::{Purpose, Rejection, TrustStore};
 use data_encoding::HEXLOWER;
 use eventloop::rustls::sign::CertifiedKey;
 use jiff::Timestamp;
@@ -127,10 +127,11 @@ impl Staple {
     /// The text for the operator: there is no status, or one that the server must not run with.
     pub fn make(from: &StapleConfig<'_>) -> Result<Option<Arc<Staple>>, String> {
         let at = from.cert_file;
-        let parsed: Option<Vec<Certificate>> =
-            from.certified.cert.iter().map(|der| Certificate::parse(der)).collect();
-        let leaf = parsed.as_ref().and_then(|all| all.first());
-        let leaf = leaf.ok_or("error parsing certificate: x509: malformed certificate")?;
+        // As in the Go server, a malformed certificate further up the chain does not fail the start.
+        let parsed: Vec<Certificate> =
+            from.certified.cert.iter().map_while(|der| Certificate::parse(der)).collect();
+        let leaf =
+            parsed.first().ok_or("error parsing certificate: x509: malformed certificate")?;
 
         let policy = Policy::of(from.options, leaf.must_staple);
         match policy {
@@ -146,7 +147,7 @@ impl Staple {
             "" => None,
             store => Some(prepare_directory(store)?),
         };
-        let chain = parsed.as_deref().unwrap_or_default();
+        let chain = &parsed;
         let issuer = issuer_of(chain, from.ca)?;
         let overriding = from.options.map_or(&[][..], |o| &o.override_urls);
         let staple = Arc::new(Staple {
@@ -420,9 +421,13 @@ fn issuer_of(chain: &[Certificate], ca: Option<&[u8]>) -> Result<Certificate, St
     let found = match chain {
         [leaf, issuer, ..] => leaf.check_signed_by(issuer).is_ok().then(|| issuer.clone()),
         _ => {
-            let trusted = crate::base::tls::certificates::trusted(ca);
+            let trust = TrustStore::new(ca)?;
             let now = Timestamp::now().as_second();
-            let chains = chains(chain, &trusted, now);
+            let chains = match trust.verify(chain, Purpose::Any, now) {
+                Ok(chains) => chains,
+                Err(Rejection::UnknownAuthority) => return Err(NONE.to_owned()),
+                Err(rejection) => return Err(format!("{NONE}: {rejection}")),
+            };
             chains.first().and_then(|chain| chain.get(1)).map(|issuer| Certificate::clone(issuer))
         }
     };

@@ -1,9 +1,11 @@
-//! Which of several certificates a client gets (`certs`).
+//! Which of several certificates a peer gets (`certs`).
 
+use super::trust::check_host;
+use crate::base::ocsp::certificate::Certificate;
 use crate::base::ocsp::staple::Staple;
-use eventloop::rustls::client::verify_server_name;
-use eventloop::rustls::pki_types::ServerName;
-use eventloop::rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
+use eventloop::rustls::SignatureScheme;
+use eventloop::rustls::client::ResolvesClientCert;
+use eventloop::rustls::server::{ClientHello, ResolvesServerCert};
 use eventloop::rustls::sign::CertifiedKey;
 use std::sync::Arc;
 
@@ -35,11 +37,8 @@ impl Certificates {
 
 fn suits(certificate: &CertifiedKey, hello: &ClientHello<'_>) -> bool {
     let named = hello.server_name().is_none_or(|name| {
-        let parsed = certificate.cert.first().map(ParsedCertificate::try_from);
-        match (parsed, ServerName::try_from(name)) {
-            (Some(Ok(parsed)), Ok(name)) => verify_server_name(&parsed, &name).is_ok(),
-            _ => false,
-        }
+        let parsed = certificate.cert.first().and_then(|der| Certificate::parse(der));
+        parsed.is_some_and(|parsed| check_host(&parsed, &[name]).is_ok())
     });
     named && certificate.key.choose_scheme(hello.signature_schemes()).is_some()
 }
@@ -58,5 +57,22 @@ impl ResolvesServerCert for Certificates {
             }
             _ => Some(chosen.clone()),
         }
+    }
+}
+
+impl ResolvesClientCert for Certificates {
+    /// Returns the first certificate from an authority that the dialed server names, or else the
+    /// first certificate.
+    fn resolve(&self, hints: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        let suiting = self.all.iter().find(|certificate| {
+            let mut chain = certificate.cert.iter().filter_map(|der| Certificate::parse(der));
+            certificate.key.choose_scheme(schemes).is_some()
+                && (hints.is_empty() || chain.any(|link| hints.contains(&link.issuer.as_slice())))
+        });
+        suiting.or(self.all.first()).cloned()
+    }
+
+    fn has_certs(&self) -> bool {
+        !self.all.is_empty()
     }
 }

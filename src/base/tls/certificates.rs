@@ -2,12 +2,11 @@
 //!
 //! Errors are the texts that follow `error parsing X509 certificate/key pair: `.
 
-use crate::base::ocsp::certificate::Certificate;
+use eventloop::rustls::SignatureAlgorithm;
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::pki_types::pem::PemObject;
 use eventloop::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use eventloop::rustls::sign::CertifiedKey;
-use eventloop::rustls::{RootCertStore, SignatureAlgorithm};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
@@ -71,34 +70,6 @@ pub(crate) fn short_rsa_key(certificate: &X509Certificate<'_>) -> Option<String>
         .then(|| format!("RSA key of {bits} bits is too short: it needs {MIN_RSA_BITS} at least"))
 }
 
-/// The certificates of a CA file, or else those that the system trusts.
-fn ca_or_system(ca: Option<&[u8]>) -> Vec<CertificateDer<'static>> {
-    ca.map_or_else(|| rustls_native_certs::load_native_certs().certs, chain)
-}
-
-/// The authorities of a CA file, or else the system's. Certificates that cannot be authorities are
-/// left out.
-///
-/// # Errors
-/// When there is none: a certificate could never be verified then.
-pub(crate) fn roots(ca: Option<&[u8]>) -> Result<RootCertStore, String> {
-    let mut roots = RootCertStore::empty();
-    let (added, _ignored) = roots.add_parsable_certificates(ca_or_system(ca));
-    match (added, ca) {
-        (1.., _) => Ok(roots),
-        (0, Some(_)) => Err("failed to parse root ca certificate".to_owned()),
-        (0, None) => {
-            Err("no 'ca_file' is configured and the system has no root certificates".to_owned())
-        }
-    }
-}
-
-/// The certificates that are trusted: those of a CA file, or else the system's.
-#[must_use]
-pub(crate) fn trusted(ca: Option<&[u8]>) -> Vec<Certificate> {
-    ca_or_system(ca).iter().filter_map(|der| Certificate::parse(der)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -123,18 +94,6 @@ mod tests {
         }
     }
 
-    /// `openssl x509 -req` makes such certificates unless it is given extensions.
-    #[test]
-    fn a_certificate_of_version_1_will_do() {
-        let key = KeyPair::generate().unwrap();
-        let usual = rcgen::CertificateParams::default().self_signed(&key).unwrap();
-        let old = crate::base::tls::legacy::tests::first_version(usual.der(), &key);
-        let text = data_encoding::BASE64.encode(&old);
-        let pem = format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
-        let loaded = load(pem.as_bytes(), key.serialize_pem().as_bytes()).unwrap();
-        assert_eq!(loaded.cert.len(), 1);
-    }
-
     /// Old devices have them, and were told that the authority is unknown.
     #[test]
     fn an_rsa_key_that_is_too_short_is_called_that() {
@@ -155,19 +114,5 @@ mod tests {
         assert_eq!(error(&chain, garbage), "tls: failed to parse private key");
         let garbage = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
         assert_eq!(error(garbage, &other), "x509: malformed certificate");
-    }
-
-    #[test]
-    fn authorities_need_at_least_one_certificate() {
-        let (chain, key) = made(&PKCS_ECDSA_P256_SHA256);
-        assert_eq!(roots(Some(chain.as_bytes())).unwrap().len(), 1);
-        for bad in
-            [key.as_str(), "", "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n"]
-        {
-            assert_eq!(
-                roots(Some(bad.as_bytes())).map(|_| ()).unwrap_err(),
-                "failed to parse root ca certificate"
-            );
-        }
     }
 }

@@ -1,15 +1,12 @@
 //! Connecting to servers over TLS.
 
-use super::certificates;
-use super::server::algorithms;
+use super::server::{algorithms, load};
 use super::server_verifier::ServerVerifier;
-use super::unverified::AnyServer;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::url::split_host_port;
 use eventloop::rustls::client::UnbufferedClientConnection;
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::pki_types::ServerName;
-use eventloop::rustls::sign::SingleCertAndKey;
 use eventloop::rustls::{ClientConfig, DEFAULT_VERSIONS};
 use std::sync::Arc;
 
@@ -24,23 +21,14 @@ pub(crate) fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, 
         Some(options) => algorithms(options, &mut Vec::new()),
         None => (Arc::new(aws_lc_rs::default_provider()), DEFAULT_VERSIONS.to_vec()),
     };
-    let builder = ClientConfig::builder_with_provider(provider.clone());
+    let builder = ClientConfig::builder_with_provider(provider);
     let builder = builder.with_protocol_versions(&versions).map_err(|e| e.to_string())?;
-    let builder = if options.is_some_and(|o| o.insecure) {
-        // The operator asks for it.
-        let anybody = Arc::new(AnyServer(provider));
-        builder.dangerous().with_custom_certificate_verifier(anybody)
-    } else {
-        builder.with_root_certificates(certificates::roots(options.and_then(|o| o.ca.as_deref()))?)
-    };
+    let verifier = Arc::new(ServerVerifier::new(options)?);
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
 
     // The other side may want to know who connects.
-    let own = options.and_then(|o| o.certificates.first());
-    Ok(Arc::new(match own {
-        Some(pair) => {
-            let certified = certificates::load(&pair.chain, pair.key.expose().as_bytes())?;
-            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
-        }
+    Ok(Arc::new(match options {
+        Some(options) => builder.with_client_cert_resolver(Arc::new(load(options)?)),
         None => builder.with_no_client_auth(),
     }))
 }
@@ -73,6 +61,8 @@ pub(crate) fn session(
 mod tests {
     use super::*;
     use crate::base::config::options::tls::{CipherSuite, Curve, TlsVersion};
+    use crate::base::tls::certificates;
+    use eventloop::rustls::sign::SingleCertAndKey;
     use eventloop::rustls::version::TLS12;
     use eventloop::rustls::{ClientConnection, ServerConfig, ServerConnection};
 

@@ -3,7 +3,6 @@
 
 use super::verifier;
 use crate::base::process::errno::{connection_error, error_text};
-use eventloop::rustls::pki_types::UnixTime;
 use eventloop::rustls::{
     AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible,
 };
@@ -62,16 +61,11 @@ impl Failure {
         if let Some(text) = refusal.instead {
             return Failure::error(text);
         }
-        let refused = refusal.certificates;
         if !greeted && is_not_tls(error) {
             let text = "tls: first record does not look like a TLS handshake".to_owned();
             return Failure { text, probe: true };
         }
-        let mut text = text(error);
-        if matches!(error, Error::InvalidCertificate(_)) && !refused.is_empty() {
-            text.push_str(&format!(" ({})", refused.join("; ")));
-        }
-        Failure::error(text)
+        Failure::error(text(error))
     }
 }
 
@@ -90,8 +84,8 @@ fn is_not_tls(error: &Error) -> bool {
 fn text(error: &Error) -> String {
     let own = match error {
         Error::AlertReceived(alert) => return format!("remote error: tls: {}", alert_text(*alert)),
-        Error::InvalidCertificate(e) => {
-            return format!("tls: failed to verify certificate: x509: {}", certificate_text(e));
+        Error::InvalidCertificate(CertificateError::BadSignature) => {
+            "invalid signature by the peer's certificate"
         }
         Error::NoCertificatesPresented => "client didn't provide a certificate",
         Error::PeerIncompatible(e) => match e {
@@ -123,33 +117,6 @@ fn text(error: &Error) -> String {
         _ => return format!("tls: {error}"),
     };
     format!("tls: {own}")
-}
-
-fn certificate_text(error: &CertificateError) -> String {
-    const VALIDITY: &str = "certificate has expired or is not yet valid";
-    match error {
-        CertificateError::UnknownIssuer => "certificate signed by unknown authority".to_owned(),
-        CertificateError::Expired | CertificateError::NotValidYet => VALIDITY.to_owned(),
-        CertificateError::ExpiredContext { time, not_after } => {
-            format!("{VALIDITY}: current time {} is after {}", date(*time), date(*not_after))
-        }
-        CertificateError::NotValidYetContext { time, not_before } => {
-            format!("{VALIDITY}: current time {} is before {}", date(*time), date(*not_before))
-        }
-        // Clients have no names to be valid for; this stands for a wrong purpose, see the verifier.
-        CertificateError::NotValidForName => {
-            "certificate specifies an incompatible key usage".to_owned()
-        }
-        CertificateError::BadEncoding => "malformed certificate".to_owned(),
-        CertificateError::Other(other) => other.to_string(),
-        other => other.to_string(),
-    }
-}
-
-/// A point in time as RFC 3339 writes it.
-fn date(time: UnixTime) -> String {
-    let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
-    jiff::Timestamp::from_second(seconds).map_or_else(|_| seconds.to_string(), |t| t.to_string())
 }
 
 fn alert_text(alert: AlertDescription) -> String {
@@ -197,7 +164,6 @@ fn alert_text(alert: AlertDescription) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[test]
     fn only_a_first_record_that_is_no_tls_is_a_probe() {
@@ -212,25 +178,12 @@ mod tests {
 
     #[test]
     fn texts_are_the_ones_operators_know() {
-        let at = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
         let table = [
             (
                 Error::AlertReceived(AlertDescription::BadCertificate),
                 "remote error: tls: bad certificate",
             ),
             (Error::NoCertificatesPresented, "tls: client didn't provide a certificate"),
-            (
-                Error::InvalidCertificate(CertificateError::UnknownIssuer),
-                "tls: failed to verify certificate: x509: certificate signed by unknown authority",
-            ),
-            (
-                Error::InvalidCertificate(CertificateError::ExpiredContext {
-                    time: at(1_700_000_000),
-                    not_after: at(1_600_000_000),
-                }),
-                "tls: failed to verify certificate: x509: certificate has expired or is not yet \
-                 valid: current time 2023-11-14T22:13:20Z is after 2020-09-13T12:26:40Z",
-            ),
             (
                 Error::PeerIncompatible(PeerIncompatible::NoCipherSuitesInCommon),
                 "tls: no cipher suite supported by both client and server",

@@ -9,11 +9,11 @@
 
 use super::cert_resolver::Certificates;
 use super::certificates;
-use super::legacy::LegacyVerifier;
 use super::p521::Secp521r1;
 use super::resumption::VerifiedTickets;
 use super::secp384_mlkem::Secp384r1MlKem1024;
-use super::verifier::{RecordingVerifier, StatusCheck};
+use super::trust::TrustStore;
+use super::verifier::ClientVerifier;
 use crate::base::config::options::Options;
 use crate::base::config::options::tls::{Curve, OcspPeerOptions, TlsOptions, TlsVersion};
 use crate::base::ocsp::Ocsp;
@@ -22,7 +22,7 @@ use eventloop::rustls::crypto::aws_lc_rs::{self, kx_group};
 use eventloop::rustls::crypto::ring::cipher_suite;
 use eventloop::rustls::crypto::{CryptoProvider, SupportedKxGroup};
 use eventloop::rustls::server::{
-    NoServerSessionStorage, ProducesTickets, UnbufferedServerConnection, WebPkiClientVerifier,
+    NoServerSessionStorage, ProducesTickets, UnbufferedServerConnection,
 };
 use eventloop::rustls::version::{TLS12, TLS13};
 use eventloop::rustls::{self, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion};
@@ -137,28 +137,18 @@ impl ServerTls {
             let mut tickets: Arc<dyn ProducesTickets> =
                 aws_lc_rs::Ticketer::new().map_err(failed)?;
             let builder = if verify {
-                let roots = certificates::roots(options.ca.as_deref())?;
-                let mut verifier =
-                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
-                if options.ca.is_none() {
-                    // Like the Go server, do not list the system's authorities to clients. A Go
-                    // client would withhold a certificate from another issuer, and the log would
-                    // not say what is wrong with it.
-                    verifier = verifier.clear_root_hint_subjects();
-                }
-                if !options.verify {
-                    verifier = verifier.allow_unauthenticated();
-                }
-                let verifier = verifier.build().map_err(|e| format!("tls: {e}"))?;
-
-                let trusted = certificates::trusted(options.ca.as_deref());
-                let status = verified.map(|options_of_peer| StatusCheck {
+                let trust = TrustStore::new(options.ca.as_deref())?;
+                // Like the Go server, do not list the system's authorities to clients. A Go client
+                // would withhold a certificate from another issuer, and the log would not say what
+                // is wrong with it.
+                let hints = if options.ca.is_some() { trust.subjects() } else { Vec::new() };
+                let verifier = Arc::new(ClientVerifier {
+                    trust,
+                    hints,
+                    is_mandatory: options.verify,
                     ocsp: ocsp.clone(),
-                    options: options_of_peer.clone(),
-                    trusted: trusted.clone(),
+                    status: verified.cloned(),
                 });
-                let legacy = LegacyVerifier::new(trusted);
-                let verifier = Arc::new(RecordingVerifier { inner: verifier, legacy, status });
                 tickets = Arc::new(VerifiedTickets { inner: tickets, verifier: verifier.clone() });
                 builder.with_client_cert_verifier(verifier)
             } else {
@@ -230,7 +220,7 @@ fn verified_status(options: &TlsOptions) -> Option<&OcspPeerOptions> {
 }
 
 /// The certificates of a block.
-fn load(options: &TlsOptions) -> Result<Certificates, String> {
+pub(super) fn load(options: &TlsOptions) -> Result<Certificates, String> {
     let count = options.certificates.len();
     let mut loaded = Vec::with_capacity(count);
     for (index, pair) in options.certificates.iter().enumerate() {

@@ -1,19 +1,19 @@
 //! Checking the certificate of a server that this one connects to: its chain, and its status where
 //! OCSP is configured.
 
-use super::certificates;
-use super::verifier::refuse_as;
+use super::handshake_signature;
+use super::trust::{self, Chain, Purpose, Rejection, TrustStore};
+use super::verifier::{refuse_as, reject};
 use crate::base::config::options::tls::{OcspPeerOptions, TlsOptions};
 use crate::base::ocsp::Ocsp;
-use crate::base::ocsp::certificate::Certificate;
 use crate::base::ocsp::response::{Response, Status};
-use eventloop::rustls::client::WebPkiServerVerifier;
 use eventloop::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use eventloop::rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
+use eventloop::rustls::{
+    CertificateError, DigitallySignedStruct, Error, OtherError, SignatureScheme,
+};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -25,44 +25,50 @@ const DEFAULT_VALIDITY: i64 = 3600;
 /// Verifies the certificate chain and the OCSP status of a server that this one connects to.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerVerifier {
-    /// Checks signatures, times and names.
-    chains: Arc<WebPkiServerVerifier>,
-    /// The authorities of the block.
-    trusted: Vec<Certificate>,
+    /// The authorities of the block. With `insecure` there are none, and any certificate passes.
+    trust: Option<TrustStore>,
+    /// The OCSP checks of a link. An HTTP request has none.
+    link: Option<LinkChecks>,
+    /// The address that was dialed, for which a certificate may be instead of the name.
+    address: Option<IpAddr>,
+}
+
+#[derive(Clone, Debug)]
+struct LinkChecks {
     /// The server must staple a good status; this is the kind of link, for the log.
     needs_staple: Option<&'static str>,
     /// Asks responders.
     ocsp: Arc<Ocsp>,
     /// The rules of `ocsp_peer`, if responders are to be asked. The handshake may wait then.
     peer: Option<OcspPeerOptions>,
-    /// The address that was dialed, for which a certificate may be instead of the name.
-    address: Option<IpAddr>,
 }
 
 impl ServerVerifier {
-    /// What a block asks for. There is none where servers are not verified, or no authority is
-    /// known.
-    pub(crate) fn new(
+    /// Returns the verifier for HTTP requests with the settings of a block.
+    ///
+    /// # Errors
+    /// No authority is known.
+    pub(crate) fn new(options: Option<&TlsOptions>) -> Result<ServerVerifier, String> {
+        let trust = if options.is_some_and(|o| o.insecure) {
+            None
+        } else {
+            Some(TrustStore::new(options.and_then(|o| o.ca.as_deref()))?)
+        };
+        Ok(ServerVerifier { trust, link: None, address: None })
+    }
+
+    /// Returns the verifier for routes, gateways or leafnodes with the settings of a block.
+    ///
+    /// # Errors
+    /// No authority is known.
+    pub(crate) fn for_links(
         options: Option<&TlsOptions>,
         ocsp: &Arc<Ocsp>,
         needs_staple: Option<&'static str>,
-    ) -> Option<ServerVerifier> {
-        if options.is_some_and(|o| o.insecure) {
-            return None;
-        }
-        let ca = options.and_then(|o| o.ca.as_deref());
-        let roots = certificates::roots(ca).ok()?;
-        let provider = Arc::new(aws_lc_rs::default_provider());
-        Some(ServerVerifier {
-            chains: WebPkiServerVerifier::builder_with_provider(roots.into(), provider)
-                .build()
-                .ok()?,
-            trusted: certificates::trusted(ca),
-            needs_staple,
-            ocsp: ocsp.clone(),
-            peer: options.and_then(|o| o.ocsp_peer.clone()).filter(|peer| peer.verify),
-            address: None,
-        })
+    ) -> Result<ServerVerifier, String> {
+        let peer = options.and_then(|o| o.ocsp_peer.clone()).filter(|peer| peer.verify);
+        let link = Some(LinkChecks { needs_staple, ocsp: ocsp.clone(), peer });
+        Ok(ServerVerifier { link, ..ServerVerifier::new(options)? })
     }
 
     /// A copy for one connection, which also accepts a certificate for the dialed IP `address`.
@@ -75,18 +81,17 @@ impl ServerVerifier {
         &self,
         kind: &str,
         staple: &[u8],
-        presented: &[Certificate],
+        chains: &[Chain<'_>],
         now: i64,
     ) -> Result<(), String> {
         if staple.is_empty() {
             return Err(format!("{kind} peer missing OCSP Staple"));
         }
 
-        let (own, others) =
-            presented.split_first().ok_or(format!("{kind} peer missing TLS verified chains"))?;
-        let issuer =
-            others.iter().chain(&self.trusted).find(|issuer| own.check_signed_by(issuer).is_ok());
-        let issuer = issuer.ok_or(format!("failed to get issuer certificate for {kind} peer"))?;
+        // A certificate that is trusted itself has to sign its own status.
+        let Some([own, issuer, ..] | [own @ issuer]) = chains.first().map(Vec::as_slice) else {
+            return Err(format!("{kind} peer missing TLS verified chains"));
+        };
         let response = Response::parse(staple, own, issuer)
             .map_err(|e| format!("failed to parse OCSP response from {kind} peer: {e}"))?;
         if !response.has_authorized_signer(issuer, now) {
@@ -116,28 +121,35 @@ impl ServerCertVerifier for ServerVerifier {
         staple: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verify = |name: &ServerName<'_>| {
-            self.chains.verify_server_cert(end_entity, intermediates, name, &[], now)
-        };
-        let by_address = || verify(&self.address?.into()).ok();
-        let verified = verify(server_name).or_else(|error| by_address().ok_or(error))?;
+        let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        let name = server_name.to_str();
+        let address = self.address.map(|address| address.to_string());
+        let mut hosts = vec![&*name];
+        hosts.extend(address.as_deref().filter(|address| *address != name));
 
-        let all = std::iter::once(end_entity).chain(intermediates);
-        let presented: Vec<Certificate> = all.filter_map(|der| Certificate::parse(der)).collect();
+        let all = || std::iter::once(end_entity).chain(intermediates);
+        let rejected = |rejection: Rejection| match self.link {
+            Some(_) => reject(&rejection, all()),
+            // The caller of an HTTP request sees only the error, and takes no recorded refusal.
+            None => Error::Other(OtherError(Arc::new(rejection))),
+        };
+        let presented = trust::parse_all(all()).map_err(rejected)?;
+        let chains = trust.verify(&presented, Purpose::Server(&hosts), now).map_err(rejected)?;
+
+        let Some(link) = &self.link else { return Ok(ServerCertVerified::assertion()) };
         let refuse = |text: &str| {
             refuse_as(text);
             Error::from(CertificateError::ApplicationVerificationFailure)
         };
-
-        if let Some(kind) = self.needs_staple {
-            let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-            self.check_staple(kind, staple, &presented, now).map_err(|text| refuse(&text))?;
+        if let Some(kind) = link.needs_staple {
+            self.check_staple(kind, staple, &chains, now).map_err(|text| refuse(&text))?;
         }
-        if let Some(options) = &self.peer {
+        if let Some(options) = &link.peer {
             let names = ("Leafnode", "server not OCSP valid");
-            self.ocsp.check_peer(names, options, &presented, &self.trusted).map_err(refuse)?;
+            link.ocsp.check_peer(names, options, &chains).map_err(refuse)?;
         }
-        Ok(verified)
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -146,7 +158,7 @@ impl ServerCertVerifier for ServerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls12_signature(message, cert, dss)
+        handshake_signature::check_tls12(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -155,10 +167,10 @@ impl ServerCertVerifier for ServerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls13_signature(message, cert, dss)
+        handshake_signature::check_tls13(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chains.supported_verify_schemes()
+        handshake_signature::schemes()
     }
 }

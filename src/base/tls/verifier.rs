@@ -5,12 +5,10 @@
 //! in between, so what was refused last on a thread belongs to the failure that is reported next. A
 //! step that was made on another thread brings its [`Refusal`] along.
 
-use super::chain_limit::is_tangled;
-use super::legacy::{LegacyVerifier, has_signed};
-use super::{certificates, peer};
+use super::trust::{self, Purpose, Rejection, TrustStore};
+use super::{handshake_signature, peer};
 use crate::base::config::options::tls::OcspPeerOptions;
 use crate::base::ocsp::Ocsp;
-use crate::base::ocsp::certificate::Certificate;
 use eventloop::rustls::client::danger::HandshakeSignatureValid;
 use eventloop::rustls::pki_types::{CertificateDer, UnixTime};
 use eventloop::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -19,26 +17,22 @@ use eventloop::rustls::{
 };
 use std::cell::RefCell;
 use std::sync::Arc;
-use x509_parser::certificate::X509Certificate;
-use x509_parser::prelude::FromDer;
 
-/// What the log says of certificates that are not good.
-const REFUSED: &str = "tls: failed to verify certificate: x509";
-/// The Go server's words for chains that take too long to find.
-const TANGLED: &str = "signature check attempts limit reached while verifying certificate chain";
+/// The log names at most this many of the certificates that a peer has sent.
+const MAX_SHOWN_CERTIFICATES: usize = 5;
+/// An error for which the TLS library sends the alert "bad certificate".
+const BAD_CERTIFICATE: CertificateError = CertificateError::NotValidForName;
 
 /// What the log says of a handshake that failed, beyond the error of the session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Refusal {
-    /// The certificates that were refused, as `<subject> SHA-256: <hex>`.
-    pub certificates: Vec<String>,
     /// What the failure is called instead of what the session calls it.
     pub instead: Option<String>,
 }
 
 thread_local! {
     static REFUSAL: RefCell<Refusal> = const {
-        RefCell::new(Refusal { certificates: Vec::new(), instead: None })
+        RefCell::new(Refusal { instead: None })
     };
 }
 
@@ -54,74 +48,49 @@ pub(crate) fn set_refusal(refusal: Refusal) {
 
 /// The failure that follows on this thread is called like this.
 pub(crate) fn refuse_as(text: &str) {
-    set_refusal(Refusal { certificates: Vec::new(), instead: Some(text.to_owned()) });
+    set_refusal(Refusal { instead: Some(text.to_owned()) });
 }
 
-/// Clients whose certificates' status is asked for.
+/// Records why the `presented` certificates are refused, and returns the error whose alert the Go
+/// server sends for that reason.
+pub(super) fn reject<'a>(
+    rejection: &Rejection,
+    presented: impl Iterator<Item = &'a CertificateDer<'a>>,
+) -> Error {
+    let shown: Vec<_> = presented.take(MAX_SHOWN_CERTIFICATES).map(peer::description).collect();
+    let shown = shown.join("; ");
+    refuse_as(&format!("tls: failed to verify certificate: x509: {rejection} ({shown})"));
+    Error::InvalidCertificate(match rejection {
+        Rejection::UnknownAuthority | Rejection::WrongAuthority(_) => {
+            CertificateError::UnknownIssuer
+        }
+        Rejection::Expired(_) => CertificateError::Expired,
+        _ => BAD_CERTIFICATE,
+    })
+}
+
+/// Verifies the certificates of peers that connect to this server.
 #[derive(Debug)]
-pub(crate) struct StatusCheck {
+pub(crate) struct ClientVerifier {
+    /// The authorities of the block.
+    pub trust: TrustStore,
+    /// The names of the authorities that clients are told.
+    pub hints: Vec<DistinguishedName>,
+    /// A client without a certificate is refused.
+    pub is_mandatory: bool,
     /// The server's OCSP state, which asks the responders.
     pub ocsp: Arc<Ocsp>,
-    /// The rules.
-    pub options: OcspPeerOptions,
-    /// The authorities of the block.
-    pub trusted: Vec<Certificate>,
+    /// The rules of `ocsp_peer`, if responders are to be asked. The handshake may wait then.
+    pub status: Option<OcspPeerOptions>,
 }
 
-impl StatusCheck {
-    /// May wait for responders.
-    fn check(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-    ) -> Result<(), Error> {
-        let all = std::iter::once(end_entity).chain(intermediates);
-        let presented: Vec<Certificate> = all.filter_map(|der| Certificate::parse(der)).collect();
-        self.ocsp.check_client(&self.options, &presented, &self.trusted).map_err(|text| {
-            refuse_as(text);
-            // The error whose alert is the one that clients of the Go server get.
-            Error::InvalidCertificate(CertificateError::NotValidForName)
-        })
-    }
-}
-
-/// A verifier that remembers what it refuses.
-#[derive(Debug)]
-pub(crate) struct RecordingVerifier {
-    /// Checks signatures and times.
-    pub inner: Arc<dyn ClientCertVerifier>,
-    /// Checks the certificates that `inner` refuses.
-    pub legacy: LegacyVerifier,
-    /// The OCSP check of verified certificates, if it is configured.
-    pub status: Option<StatusCheck>,
-}
-
-/// What the log says if the certificate has an RSA key that is too short.
-fn short_key(der: &[u8]) -> Option<String> {
-    let (_, parsed) = X509Certificate::from_der(der).ok()?;
-    let text = certificates::short_rsa_key(&parsed)?;
-    let described = peer::description(&CertificateDer::from(der));
-    Some(format!("{REFUSED}: {text} ({described})"))
-}
-
-/// The failure that follows on this thread is called like this; the client hears that its
-/// certificate is bad.
-fn too_short(text: &str) -> Error {
-    refuse_as(text);
-    CertificateError::NotValidForName.into()
-}
-
-impl ClientCertVerifier for RecordingVerifier {
-    fn offer_client_auth(&self) -> bool {
-        self.inner.offer_client_auth()
-    }
-
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.inner.client_auth_mandatory()
+        self.is_mandatory
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
+        &self.hints
     }
 
     fn verify_client_cert(
@@ -130,32 +99,19 @@ impl ClientCertVerifier for RecordingVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if is_tangled(end_entity, intermediates) {
-            let own = peer::description(end_entity);
-            refuse_as(&format!("{REFUSED}: {TANGLED} ({own})"));
-            return Err(CertificateError::UnknownIssuer.into());
-        }
+        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        let all = || std::iter::once(end_entity).chain(intermediates);
+        let rejected = |rejection: Rejection| reject(&rejection, all());
+        let presented = trust::parse_all(all()).map_err(rejected)?;
+        let chains = self.trust.verify(&presented, Purpose::Client, now).map_err(rejected)?;
 
-        let verified =
-            self.inner.verify_client_cert(end_entity, intermediates, now).or_else(|error| {
-                let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-                let good = self.legacy.is_good(end_entity, now);
-                if good { Ok(ClientCertVerified::assertion()) } else { Err(error) }
-            });
-
-        if verified.is_err() {
-            let all = || std::iter::once(end_entity).chain(intermediates);
-            let issuers = all().filter_map(|der| self.legacy.issuer_of(der));
-            let presented = all().find_map(|der| short_key(der));
-            if let Some(text) = presented.or_else(|| issuers.into_iter().find_map(short_key)) {
-                return Err(too_short(&text));
-            }
-            let certificates = all().map(|der| peer::description(der)).collect();
-            set_refusal(Refusal { certificates, instead: None });
-        } else if let Some(status) = &self.status {
-            status.check(end_entity, intermediates)?;
+        if let Some(options) = &self.status
+            && let Err(text) = self.ocsp.check_client(options, &chains)
+        {
+            refuse_as(text);
+            return Err(BAD_CERTIFICATE.into());
         }
-        verified.map_err(with_known_alert)
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -164,7 +120,7 @@ impl ClientCertVerifier for RecordingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        or_legacy(self.inner.verify_tls12_signature(message, cert, dss), message, cert, dss)
+        handshake_signature::check_tls12(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -173,64 +129,10 @@ impl ClientCertVerifier for RecordingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let verified = self.inner.verify_tls13_signature(message, cert, dss);
-        // TLS 1.3 does not allow PKCS #1 padding in handshake signatures.
-        if matches!(
-            dss.scheme,
-            SignatureScheme::RSA_PKCS1_SHA256
-                | SignatureScheme::RSA_PKCS1_SHA384
-                | SignatureScheme::RSA_PKCS1_SHA512
-        ) {
-            return verified;
-        }
-        or_legacy(verified, message, cert, dss)
+        handshake_signature::check_tls13(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
-}
-
-/// The error whose alert is the one that clients of the Go server get: a foreign authority of the
-/// same name as ours is unknown like any other.
-fn with_known_alert(error: Error) -> Error {
-    use CertificateError as E;
-    match error {
-        Error::InvalidCertificate(E::BadSignature) => E::UnknownIssuer.into(),
-        Error::InvalidCertificate(E::InvalidPurpose | E::InvalidPurposeContext { .. }) => {
-            E::NotValidForName.into()
-        }
-        other => other,
-    }
-}
-
-/// The verdict about a signature, unless that is about the certificate's version.
-fn or_legacy(
-    verified: Result<HandshakeSignatureValid, Error>,
-    message: &[u8],
-    cert: &CertificateDer<'_>,
-    dss: &DigitallySignedStruct,
-) -> Result<HandshakeSignatureValid, Error> {
-    verified.or_else(|error| {
-        if has_signed(cert, dss.scheme, message, dss.signature()) {
-            return Ok(HandshakeSignatureValid::assertion());
-        }
-        Err(short_key(cert).map_or(error, |text| too_short(&text)))
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_key_that_is_too_short_is_named_with_its_owner() {
-        let old = certificates::chain(include_bytes!("short_rsa.pem"));
-        let text = short_key(&old[0]).unwrap();
-        let want = "tls: failed to verify certificate: x509: RSA key of 1024 bits is too short: it \
-                    needs 2048 at least (CN=old device SHA-256: ";
-        assert!(text.starts_with(want), "{text}");
-        let usual = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        assert_eq!(short_key(usual.cert.der()), None);
+        handshake_signature::schemes()
     }
 }

@@ -182,7 +182,7 @@ impl LinkTls {
         let name = hosts.map(|(host, _)| host.to_owned()).find(|h| h.parse::<IpAddr>().is_err());
         let pinned = tls.map(|tls| tls.pinned_certs.clone()).unwrap_or_default();
         let client = Some(client::config(tls)?);
-        let verifier = ServerVerifier::new(tls, &server.ocsp, needs_staple);
+        let verifier = Some(ServerVerifier::for_links(tls, &server.ocsp, needs_staple)?);
         let timeout = tls.map(|tls| tls.timeout).unwrap_or_default();
         let verifies_status =
             tls.and_then(|tls| tls.ocsp_peer.as_ref()).is_some_and(|peer| peer.verify);

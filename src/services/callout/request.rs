@@ -5,15 +5,13 @@ use crate::base::jwt::authorization::{
     AuthorizationRequest, ClientInformation, ConnectInformation, ServerId, TlsInformation,
 };
 use crate::base::jwt::{Base, decode_user};
-use crate::base::tls::certificates;
+use crate::base::tls::trust::{self, Purpose, TrustStore};
 use crate::core::auth::ConnectOptions;
 use crate::core::auth::callout::Presented;
 use crate::core::peers::ClientShared;
 use crate::core::server::ServerCore;
 use data_encoding::BASE64;
-use eventloop::rustls::pki_types::CertificateDer;
-use x509_parser::certificate::X509Certificate;
-use x509_parser::prelude::FromDer;
+use jiff::Timestamp;
 
 /// Builds the request for a connection. `subject` is the expected issuer of the response,
 /// `user_key` the key generated for the user, and `expires` is in seconds since the epoch.
@@ -85,7 +83,6 @@ fn token_of(client: &ClientShared, o: &ConnectOptions) -> String {
 
 fn tls(server: &ServerCore, client: &ClientShared) -> Option<TlsInformation> {
     let state = client.tls()?;
-    let presented: Vec<String> = state.presented.iter().map(|der| pem(der)).collect();
     let options = server.options();
     // Each port has a block of its own.
     let block = match client.kind {
@@ -97,47 +94,27 @@ fn tls(server: &ServerCore, client: &ClientShared) -> Option<TlsInformation> {
         ConnectionType::Http => &options.http_gateway.tls,
         _ => &options.tls,
     };
-    let verified = block.as_ref().is_some_and(|tls| tls.requests_certificates());
+    let verifying = block.as_ref().filter(|tls| tls.requests_certificates());
 
     let mut information = TlsInformation {
         version: state.version.to_owned(),
         cipher: state.cipher_suite.clone(),
         ..TlsInformation::default()
     };
-    if verified && !presented.is_empty() {
-        let authorities = block.as_ref().and_then(|tls| tls.ca.as_deref());
-        let authorities = authorities.map(certificates::chain).unwrap_or_default();
-        let chain = verified_chain(&state.presented, &authorities);
-        information.verified_chains = vec![chain.into_iter().map(pem).collect()];
-    } else {
-        information.certs = presented;
+    match verifying.and_then(|tls| verified_chains(&state.presented, tls.ca.as_deref())) {
+        Some(chains) => information.verified_chains = chains,
+        None => information.certs = state.presented.iter().map(|der| pem(der)).collect(),
     }
     Some(information)
 }
 
-/// Builds the chain from the presented certificate to its CA, as far as the intermediates are
-/// known.
-fn verified_chain<'a>(
-    presented: &'a [Box<[u8]>],
-    authorities: &'a [CertificateDer<'static>],
-) -> Vec<&'a [u8]> {
-    let mut chain: Vec<&[u8]> = presented.first().map(|own| &**own).into_iter().collect();
-    let others = presented.iter().skip(1).map(|der| &**der);
-    let known: Vec<&[u8]> = others.chain(authorities.iter().map(|der| &**der)).collect();
-
-    while let Some(last) = chain.last()
-        && let Ok((_, certificate)) = X509Certificate::from_der(last)
-    {
-        let issuer = certificate.issuer().as_raw();
-        let is_issuer = |der: &&&[u8]| {
-            X509Certificate::from_der(der).is_ok_and(|(_, c)| c.subject().as_raw() == issuer)
-        };
-        match known.iter().find(is_issuer) {
-            Some(next) if !chain.contains(next) => chain.push(next),
-            _ => break,
-        }
-    }
-    chain
+/// Returns the chains from the client's certificate to a trusted certificate, in PEM. There are none
+/// if the certificate has expired or lost its authority since the handshake.
+fn verified_chains(presented: &[Box<[u8]>], ca: Option<&[u8]>) -> Option<Vec<Vec<String>>> {
+    let presented = trust::parse_all(presented).ok()?;
+    let trust = TrustStore::new(ca).ok()?;
+    let chains = trust.verify(&presented, Purpose::Client, Timestamp::now().as_second()).ok()?;
+    Some(chains.iter().map(|chain| chain.iter().map(|link| pem(&link.der)).collect()).collect())
 }
 
 fn pem(der: &[u8]) -> String {

@@ -235,8 +235,7 @@ fn sessions_are_not_resumed_when_the_certificate_has_expired() {
 fn a_client_with_too_many_authorities_of_one_name_is_refused_at_once() {
     let authority = Authority::named("X");
     let server = start(&authority, "verify: true", "");
-    let mut pair = authority.client("jim");
-    Secure::client(server.address(), &Setup::new(&authority).with_certificate(&pair)).sync();
+    let mut pair = Authority::named("X").client("jim");
     for _ in 0..30 {
         pair.chain.push_str(&Authority::named("X").pem());
     }

@@ -4,6 +4,7 @@ mod bad_input;
 mod client_certificates;
 mod handshake;
 mod load;
+mod matrix;
 mod monitoring;
 mod ocsp_cache;
 mod ocsp_peer;

@@ -61,7 +61,7 @@ pub struct Gateways {
 
 /// The TLS configurations of the gateway port and of its remotes.
 pub struct GatewayTls {
-    /// The configuration for inbound connections, and for remotes without a TLS block of their own.
+    /// The configuration for inbound connections, and for dialing discovered clusters.
     pub own: Option<Arc<LinkTls>>,
     remotes: HashMap<String, Arc<LinkTls>>,
 }
@@ -79,7 +79,8 @@ impl GatewayTls {
             own.map(|tls| LinkTls::new(server, "Gateway", tls, options, &urls)).transpose()?;
         let mut remotes = HashMap::new();
         for remote in &configured.remotes {
-            if let Some(tls) = &remote.tls {
+            // An IP address of a cluster is verified against a host name of that same cluster.
+            if let Some(tls) = remote.tls.as_ref().or(configured.tls.as_ref()) {
                 let needs_staple = own.as_ref().is_some_and(LinkTls::staples).then_some("Gateway");
                 let tls = LinkTls::connecting(server, Some(tls), &remote.urls, needs_staple)?;
                 remotes.insert(remote.name.clone(), Arc::new(tls));
