@@ -3,9 +3,12 @@
 use crate::extensions::fetch;
 use crate::{client, config, consumer, create, request, start};
 use jetstream::store::file::record::NamedHash;
+use nats_server::base::jwt::import_export::Import;
+use nats_server::base::jwt::{ActivationClaims, ExportKind};
 use std::fs;
 use support::Server;
 use support::certificates::Authority;
+use support::realm::{Realm, Tenant, now};
 
 /// The status and the lines of the check.
 fn checked(config: &str) -> (Option<i32>, Vec<String>) {
@@ -23,6 +26,16 @@ fn expect(lines: &[String], expected: &[(&str, &str)]) {
     for (kind, text) in expected {
         assert!(line(lines, kind, text).is_some(), "{kind}: {text} in {lines:#?}");
     }
+}
+
+/// Writes the configuration of a stream of the account `A` into a store.
+fn write_stream(store: &std::path::Path, name: &str, rest: &str) {
+    let meta = format!(r#"{{"Created":"2026-01-01T00:00:00Z","name":"{name}"{rest}}}"#);
+    let sum = u64::from_be_bytes(NamedHash::new(name).sum(meta.as_bytes()));
+    let dir = store.join("jetstream/A/streams").join(name);
+    fs::create_dir_all(&dir).expect("made");
+    fs::write(dir.join("meta.inf"), meta).expect("written");
+    fs::write(dir.join("meta.sum"), format!("{sum:016x}")).expect("written");
 }
 
 #[test]
@@ -74,12 +87,7 @@ fn streams_that_would_not_be_served_are_problems() {
         fs::create_dir_all(path.parent().expect("a parent")).expect("made");
         fs::write(path, text).expect("written");
     };
-    let stream = |name: &str, rest: &str| {
-        let meta = format!(r#"{{"Created":"2026-01-01T00:00:00Z","name":"{name}"{rest}}}"#);
-        let sum = u64::from_be_bytes(NamedHash::new(name).sum(meta.as_bytes()));
-        write(&format!("A/streams/{name}/meta.inf"), &meta);
-        write(&format!("A/streams/{name}/meta.sum"), &format!("{sum:016x}"));
-    };
+    let stream = |name, rest| write_stream(store.path(), name, rest);
     stream("NEW", r#","metadata":{"_nats.req.level":"99"}"#);
     stream("CUT", r#","subjects":"#);
     stream("THREE", r#","num_replicas":3"#);
@@ -210,4 +218,174 @@ fn the_certificate_of_the_http_gateway_is_checked() {
     let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?} }}");
     let (_, lines) = checked(&format!("http_gateway {{ port: 8080, {tls} }}"));
     expect(&lines, &[("unwise", "has expired")]);
+}
+
+/// Asserts that the `may break` lines are exactly these, each given by two parts of its text.
+#[track_caller]
+fn expect_breaking(config: &str, expected: &[(&str, &str)]) {
+    let (code, lines) = checked(config);
+    assert_eq!(code, Some(0), "{lines:#?}");
+    for (difference, who) in expected {
+        let found = line(&lines, "may break", difference);
+        assert!(found.is_some_and(|line| line.contains(who)), "{difference} {who} in {lines:#?}");
+    }
+    let count = lines.iter().filter(|line| line.starts_with("may break")).count();
+    assert_eq!(count, expected.len(), "{lines:#?}");
+}
+
+#[test]
+fn certificates_are_verified_against_the_names_of_routes_and_gateways() {
+    let authority = Authority::new();
+    let name = rcgen::SanType::DnsName("*.nats-headless".try_into().unwrap());
+    let pair = authority.issue(|params| params.subject_alt_names = vec![name]);
+    let (cert, key) = authority.write("wildcard", &pair);
+    let wildcard = format!("cert_file: {cert:?}, key_file: {key:?}");
+    let ca = authority.ca_config();
+    let cluster = |files: &str, host: &str, rest: &str| {
+        format!(
+            "cluster {{ name: C, port: -1, tls {{ {files}, {ca} }}, routes: [\"tls://{host}:1\"], {rest} }}"
+        )
+    };
+    let short = "nats-0.nats-headless";
+    let long = "nats-0.nats-headless.default.svc";
+    let advertise = format!("advertise: \"{long}\"");
+    let mismatch = format!("valid for *.nats-headless, not {long}");
+    expect_breaking(&cluster(&wildcard, short, "advertise: \"10.0.0.1:1\""), &[]);
+    expect_breaking(&cluster(&wildcard, long, ""), &[("routes to", &mismatch)]);
+    expect_breaking(&cluster(&wildcard, short, &advertise), &[("routes to", &mismatch)]);
+    let for_servers = cluster(&authority.server_config(), "localhost", "");
+    expect_breaking(&for_servers, &[("routes from", "incompatible key usage")]);
+
+    let gateway = |name: &str| {
+        let remote = format!("{{ name: {name}, url: \"tls://{long}:1\" }}");
+        format!("gateway {{ name: C, port: -1, tls {{ {wildcard}, {ca} }}, gateways: [{remote}] }}")
+    };
+    expect_breaking(&gateway("C"), &[("gateways to", &mismatch)]);
+    expect_breaking(&gateway("OTHER"), &[]);
+
+    let old = concat!(env!("CARGO_MANIFEST_DIR"), "/src/base/tls/short_rsa.pem");
+    let remote =
+        format!("leafnodes {{ remotes: [{{ url: \"tls://hub\", tls {{ ca_file: {old:?} }} }}] }}");
+    expect_breaking(&remote, &[("1024 bits", "CN=old device")]);
+}
+
+#[test]
+fn permissions_that_mean_less_here_are_reported() {
+    let users = r#"authorization { users: [
+        { user: narrow, password: p, permissions: { subscribe: ["a.*", "$MQTT.>"] } }
+        { user: wide, password: p, permissions: { subscribe: ["a.*", ">"], publish: { deny: "$KV.>" } } }
+        { user: queue, password: p, permissions: { subscribe: ["jobs q", "$MQTT.>"] } }
+        { user: denied, password: p, permissions: { publish: { deny: "$KV.secrets.>" } } }
+        { user: raft, password: p, permissions: { publish: ["$NRG.R.*"] } }
+        { user: app, password: p, permissions: { publish: "a" }, allowed_connection_types: [STANDARD] }
+    ] }"#;
+    let narrow = ("ends in `*`", "(a.* of user narrow)");
+    expect_breaking(users, &[narrow]);
+
+    let store = tempfile::tempdir().expect("a directory");
+    let hub = format!("server_name: hub\nleafnodes {{ port: -1 }}\nmqtt {{ port: -1 }}\n{users}");
+    expect_breaking(
+        &config(store.path(), "", &hub),
+        &[
+            narrow,
+            ("other groups", "(user queue)"),
+            ("hub's domain", "(user denied)"),
+            ("`$NRG.R.>`", "(user raft)"),
+            ("`$MQTT.` subjects", "(user raft)"),
+            ("no wildcards", "(MQTT clients)"),
+        ],
+    );
+    let routes = r#"cluster { name: C, port: -1, permissions { import: "$NRG.*.*" } }"#;
+    expect_breaking(routes, &[("`$NRG.R.>`", "(routes)")]);
+}
+
+#[test]
+fn jwts_in_the_resolver_and_in_credentials_are_checked() {
+    let realm = Realm::new();
+    let [exporter, mut tenant] = ["A", "B"].map(Tenant::new);
+    let share = ExportKind::Stream;
+    let mut activation = ActivationClaims { subject: "a.*".into(), share, ..Default::default() };
+    activation.base.subject = tenant.id();
+    let token = activation.encode(&exporter.key, now()).expect("an activation");
+    let import =
+        Import { account: exporter.id(), subject: "a.>".into(), token, share, ..Import::default() };
+    tenant.claims.account.imports.push(import);
+    tenant.claims.account.authorization.auth_users = vec![tenant.user().id()];
+    tenant.claims.account.default_permissions.subscribe.allow =
+        Some(vec![format!("a {}", "q".repeat(20_000))]);
+
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::write(dir.path().join(tenant.id() + ".jwt"), realm.token(&tenant)).expect("written");
+    fs::write(dir.path().join(exporter.id() + ".jwt"), "garbage").expect("written");
+    let resolver = format!("resolver {{ type: full, dir: {:?} }}", dir.path());
+    expect_breaking(
+        &format!("{}{}{resolver}", realm.head(), realm.preload(&[&realm.system])),
+        &[
+            ("its activation covers", &tenant.id()),
+            ("auth callout", &tenant.id()),
+            ("exceeds a fixed limit", &tenant.id()),
+            ("cannot be checked", &exporter.id()),
+        ],
+    );
+
+    let user = tenant.user_with(|claims| {
+        claims.user.permissions.publish.deny = Some(vec!["$KV.secrets.>".into()])
+    });
+    let block = |title, text| format!("-----BEGIN {title}-----\n{text}\n------END {title}------\n");
+    let file = dir.path().join("leaf.creds");
+    let seed = user.key.seed().expect("a seed");
+    fs::write(&file, block("NATS USER JWT", &user.jwt) + &block("USER NKEY SEED", &seed))
+        .expect("written");
+    let leaf =
+        format!("leafnodes {{ remotes: [{{ url: \"nats://hub\", credentials: {file:?} }}] }}");
+    expect_breaking(&leaf, &[("hub's domain", "leaf.creds")]);
+}
+
+#[test]
+fn streams_and_imports_that_work_differently_are_reported() {
+    let store = tempfile::tempdir().expect("a directory");
+    let accounts = r#"no_auth_user: a, accounts {
+        A { jetstream: on, users: [{ user: a, password: p }], exports: [{ stream: "out.>" }, { service: "in.>" }] }
+        B { exports: [{ stream: ">" }], imports: [
+            { stream: { account: A, subject: "out.>" } }, { service: { account: A, subject: "in.>" } }] }
+        ALL { imports: [{ stream: { account: B, subject: ">" } }] }
+        PREFIXED { imports: [{ stream: { account: B, subject: ">" }, prefix: b }] }
+    }"#;
+    let server = start(store.path(), "", accounts);
+    let mut wire = client(&server, "");
+    create(
+        &mut wire,
+        "S",
+        r#","subjects":["in.all"],"allow_rollup_hdrs":true,"allow_direct":true"#,
+    );
+    create(&mut wire, "PART", r#","subjects":["in.part","own"],"allow_rollup_hdrs":true"#);
+    consumer(&mut wire, "S", "far", r#","deliver_subject":"out.s""#);
+    consumer(&mut wire, "S", "near", r#","deliver_subject":"here""#);
+    drop(server);
+
+    // Only a Go server creates some of these streams.
+    let tags = format!(r#""placement":{{"tags":{:?}}}"#, vec!["tag"; 1_001]);
+    for (name, rest) in [
+        ("TAGS", tags.as_str()),
+        ("EVENTS", r#""republish":{"src":">","dest":"$JS.EVENT.>"}"#),
+        ("TIMER", r#""retention":"interest","allow_msg_schedules":true"#),
+        ("SEALED", r#""sealed":true,"allow_msg_ttl":true"#),
+        ("LATE", r#""mirror_direct":true,"mirror":{"name":"S","opt_start_seq":9}"#),
+        ("WHOLE", r#""mirror_direct":true,"mirror":{"name":"S"}"#),
+    ] {
+        write_stream(store.path(), name, &format!(",{rest}"));
+    }
+    expect_breaking(
+        &config(store.path(), "", accounts),
+        &[
+            ("stream import of `>`", "(account ALL)"),
+            ("rollups and schedules", "(A > PART)"),
+            ("without its subject", "(A > S > far)"),
+            ("exceeds a fixed limit", "(A > TAGS)"),
+            ("reserved subject", "(A > EVENTS)"),
+            ("refuses a schedule", "(A > TIMER)"),
+            ("past their TTL", "(A > SEALED)"),
+            ("direct gets", "(A > LATE)"),
+        ],
+    );
 }

@@ -2,6 +2,10 @@
 //! going back (docs/replacing.md). It reads the configuration and the store directory, and changes
 //! neither. `--recover` prepares the directory for a Go server after a power loss.
 
+mod accounts;
+mod links;
+mod streams;
+
 use super::{check, has_plaintext_password};
 use crate::base::config::cli::{Exit, Startup};
 use crate::base::config::options::Options;
@@ -16,10 +20,14 @@ use crate::base::tls::{ServerTls, certificates, server::expiry};
 use crate::connections::links::tls::NO_STAPLE_WHEN_DIALING;
 use crate::services::jetstream::recovery::recover_store;
 use crate::services::jetstream::settings;
-use crate::services::jetstream::survey::{Config, Survey};
+use crate::services::jetstream::survey::Survey;
+use accounts::Flow;
 use jetstream::api::level;
+use jetstream::metadata::Metadata;
+use jetstream::shard::Unusable;
 use jetstream::spelling::{CONSUMER_KEYS, STREAM_KEYS};
-use std::fmt::Write;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{Display, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -33,6 +41,8 @@ const FEW_FILES: u64 = 4096;
 const LITTLE_DISK_BYTES: u64 = 1 << 30;
 /// A Go server of 2.15 allows a stream this many consumers, unless a limit is configured.
 const GO_MAX_CONSUMERS: usize = 1000;
+/// A line about a breaking difference names this many of the users, accounts or assets affected.
+const MAX_NAMED: usize = 20;
 /// Directories that the operating system may clear.
 const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
 const STORE_KEYS: &str = "jetstream.store_dir|store_dir|storedir|jetstream";
@@ -42,6 +52,8 @@ const STORE_KEYS: &str = "jetstream.store_dir|store_dir|storedir|jetstream";
 enum NoteKind {
     /// This server would not serve something that is there.
     Problem,
+    /// A difference can break this deployment, depending on what its clients and peers do.
+    MayBreak,
     /// This server behaves differently.
     Differs,
     /// Risky with either server.
@@ -54,6 +66,7 @@ impl NoteKind {
     fn label(self) -> &'static str {
         match self {
             NoteKind::Problem => "problem",
+            NoteKind::MayBreak => "may break",
             NoteKind::Differs => "differs",
             NoteKind::Unwise => "unwise",
             NoteKind::WayBack => "way back",
@@ -65,6 +78,8 @@ impl NoteKind {
 struct Notes {
     places: KeyPositions,
     lines: Vec<(NoteKind, String)>,
+    /// Who is affected by each breaking difference. A difference gets one line for all of them.
+    affected: BTreeMap<&'static str, BTreeSet<String>>,
 }
 
 impl Notes {
@@ -73,13 +88,40 @@ impl Notes {
         let place = self.places.find(keys).map(|place| format!(" ({place})")).unwrap_or_default();
         self.lines.push((kind, format!("{text}{place}")));
     }
+
+    /// Records that a breaking difference of docs/compatibility.md can affect `who`.
+    fn may_break(&mut self, who: &str, difference: &'static str) {
+        self.affected.entry(difference).or_default().insert(who.to_owned());
+    }
+
+    fn not_checked(&mut self, what: &str, error: impl Display) {
+        self.add(NoteKind::MayBreak, "", &format!("{what} cannot be checked: {error}"));
+    }
+
+    /// Returns all lines, in the order of their kinds.
+    fn into_lines(mut self) -> Vec<(NoteKind, String)> {
+        for (difference, affected) in self.affected {
+            let unnamed = affected.len().saturating_sub(MAX_NAMED);
+            let mut names: Vec<String> = affected.into_iter().take(MAX_NAMED).collect();
+            if unnamed > 0 {
+                names.push(format!("and {unnamed} more"));
+            }
+            self.lines.push((NoteKind::MayBreak, format!("{difference} ({})", names.join(", "))));
+        }
+        self.lines.sort_by_key(|(kind, _)| *kind);
+        self.lines
+    }
 }
 
 /// Makes the checks of `-t`, and prints a line for each note. The status is 1 if `-t` fails or a
 /// note is a problem.
 pub fn check_migration(startup: Startup) -> Exit {
     let mut options = startup.options.clone();
-    let mut notes = Notes { places: startup.report.places.clone(), lines: Vec::new() };
+    let mut notes = Notes {
+        places: startup.report.places.clone(),
+        lines: Vec::new(),
+        affected: BTreeMap::new(),
+    };
     for extension in &startup.report.extensions {
         let place = extension.position().map(|place| format!(" ({place})")).unwrap_or_default();
         let text = format!("a Go server does not accept {}{place}", extension.text());
@@ -92,23 +134,25 @@ pub fn check_migration(startup: Startup) -> Exit {
     for (keys, tls) in tls_blocks(&options) {
         check_tls_block(keys, tls, &options, &mut notes);
     }
+    links::check(&options, &mut notes);
+    let flows = accounts::check(&options, &mut notes);
     if options.jetstream.enabled {
         let survey = Survey::of(&options);
         check_jetstream(&options, &mut notes);
         check_store(&survey, &options, &mut notes);
-        check_assets(&survey, &options, &mut notes);
+        check_assets(&survey, &options, &flows, &mut notes);
         let dir = survey.dir.display();
         let streams = survey.streams.len();
         let consumers: usize = survey.streams.values().map(|stream| stream.consumers.len()).sum();
         exit.stdout = format!("store: {dir}, streams: {streams}, consumers: {consumers}\n");
     }
 
-    notes.lines.sort_by_key(|(kind, _)| *kind);
-    for (kind, text) in &notes.lines {
+    let lines = notes.into_lines();
+    for (kind, text) in &lines {
         // Writing to a string cannot fail.
         let _ = writeln!(exit.stdout, "{}: {text}", kind.label());
     }
-    if notes.lines.iter().any(|(kind, _)| *kind == NoteKind::Problem) {
+    if lines.iter().any(|(kind, _)| *kind == NoteKind::Problem) {
         exit.code = 1;
     }
     exit
@@ -160,6 +204,7 @@ fn tls_blocks(options: &Options) -> impl Iterator<Item = (&'static str, &TlsOpti
         ("websocket.tls|ws.tls", &options.websocket.tls),
         ("mqtt.tls", &options.mqtt.tls),
         ("http_gateway.tls", &options.http_gateway.tls),
+        ("resolver_tls", &options.account_resolver_tls),
     ];
     let gateways = options.gateway.remotes.iter().map(|remote| ("gateway.gateways", &remote.tls));
     let hubs = options.leafnode.remotes.iter().map(|remote| ("leafnodes.remotes", &remote.tls));
@@ -275,7 +320,7 @@ fn check_store(survey: &Survey, options: &Options, notes: &mut Notes) {
     }
 }
 
-fn check_assets(survey: &Survey, options: &Options, notes: &mut Notes) {
+fn check_assets(survey: &Survey, options: &Options, flows: &[Flow], notes: &mut Notes) {
     for (name, stream) in &survey.streams {
         if stream.config.as_ref().is_ok_and(|it| it.num_replicas > 1) && !options.is_clustered() {
             let text = format!("a single Go server does not open {name} with several replicas");
@@ -290,42 +335,44 @@ fn check_assets(survey: &Survey, options: &Options, notes: &mut Notes) {
             notes.add(NoteKind::WayBack, "", &text);
         }
 
-        check_asset(name, &stream.config, STREAM_KEYS, notes);
-        for (consumer, config) in &stream.consumers {
-            check_asset(&format!("{name} > {consumer}"), config, CONSUMER_KEYS, notes);
+        check_asset(name, stream.config.as_ref().map(|it| &it.metadata), STREAM_KEYS, notes);
+        if let Ok(config) = &stream.config {
+            streams::check_stream(name, &stream.account, config, flows, notes);
         }
-    }
-}
 
-fn check_asset(name: &str, config: &Config, extensions: &[&str], notes: &mut Notes) {
-    match config {
-        Err(reason) => {
-            notes.add(
-                NoteKind::Problem,
-                "",
-                &format!("meta.inf of {name} cannot be read: {reason}"),
-            );
-        }
-        Ok(fields) => {
-            if !level::supports(&fields.metadata) {
-                let text = format!("{name} needs a newer server, and stays offline here");
-                notes.add(NoteKind::Problem, "", &text);
-            }
-            if fields.go_skips_held {
+        for (consumer, config) in &stream.consumers {
+            let name = format!("{name} > {consumer}");
+            check_asset(&name, config.as_ref().map(|it| &it.metadata), CONSUMER_KEYS, notes);
+            let Ok(config) = config else { continue };
+            streams::check_consumer(&name, &stream.account, config, flows, notes);
+            if config.max_ack_pending_per_subject().is_some() && config.go_skips_held() {
                 let text = format!(
                     "a Go server skips the held messages of {name}; raise its `max_deliver` to 2 first"
                 );
                 notes.add(NoteKind::WayBack, "", &text);
             }
-            for key in extensions {
-                if fields.metadata.get(key).is_some() {
-                    notes.add(
-                        NoteKind::WayBack,
-                        "",
-                        &format!("a Go server ignores `{key}` of {name}"),
-                    );
-                }
-            }
         }
+    }
+}
+
+fn check_asset(
+    name: &str,
+    metadata: Result<&Metadata, &Unusable>,
+    extensions: &[&str],
+    notes: &mut Notes,
+) {
+    let metadata = match metadata {
+        Ok(metadata) => metadata,
+        Err(reason) => {
+            let text = format!("meta.inf of {name} cannot be read: {reason}");
+            return notes.add(NoteKind::Problem, "", &text);
+        }
+    };
+    if !level::supports(metadata) {
+        let text = format!("{name} needs a newer server, and stays offline here");
+        notes.add(NoteKind::Problem, "", &text);
+    }
+    for key in extensions.iter().filter(|key| metadata.get(key).is_some()) {
+        notes.add(NoteKind::WayBack, "", &format!("a Go server ignores `{key}` of {name}"));
     }
 }

@@ -6,9 +6,8 @@ use super::{settings, store_lock};
 use crate::base::config::options::Options;
 use cluster::inspect::{Entries, Findings, Inspector, StreamPlace};
 use cluster::meta::Assignments;
-use jetstream::config::ConsumerConfig;
+use jetstream::config::{ConsumerConfig, StreamConfig};
 use jetstream::disk::{Disk, JOURNAL_DIR, OLD_JOURNAL_DIR, RealDisk, if_exists};
-use jetstream::metadata::Metadata;
 use jetstream::shard::{StreamFiles, Unusable};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,23 +32,12 @@ pub struct Survey {
 
 /// A stream with its consumers.
 pub struct SurveyedStream {
-    /// The stream's configuration.
-    pub config: Config,
+    /// The name of the stream's account.
+    pub account: String,
+    /// The stream's configuration, or why it cannot be read.
+    pub config: Result<StreamConfig, Unusable>,
     /// The configurations of its consumers, by name.
-    pub consumers: BTreeMap<String, Config>,
-}
-
-/// What matters of a configuration for a change of servers, or why it cannot be read.
-pub type Config = Result<Fields, Unusable>;
-
-/// Fields of a stream or a consumer.
-pub struct Fields {
-    /// The configured number of replicas.
-    pub num_replicas: i64,
-    /// The metadata, with the required API level.
-    pub metadata: Metadata,
-    /// It is a consumer with order per key, whose held messages a Go server would skip.
-    pub go_skips_held: bool,
+    pub consumers: BTreeMap<String, Result<ConsumerConfig, Unusable>>,
 }
 
 impl Survey {
@@ -85,45 +73,43 @@ impl Survey {
 
     fn add_stored(&mut self, inspector: &Inspector, place: &StreamPlace) {
         let Some(files) = self.findings.ok(place, inspector.files(place)) else { return };
-        let config =
-            files.meta().map(|(it, _)| fields(it.config.num_replicas, &it.config.metadata));
+        let config = files.meta().map(|(it, _)| it.config);
         let names = self.findings.ok(place, files.consumer_names()).into_iter().flatten();
         let consumers = names.filter_map(|name| stored_consumer(&files, name)).collect();
-        self.streams.insert(place.to_string(), SurveyedStream { config, consumers });
+        let account = place.account.clone();
+        self.streams.insert(place.to_string(), SurveyedStream { account, config, consumers });
     }
 
     /// Replicated consumers and assets in memory have no files.
     fn add_assigned(&mut self, assignments: &Assignments) {
         for assigned in assignments.all() {
             let own = &assigned.assignment.stream.config;
-            let config = || Ok(fields(own.num_replicas, &own.metadata));
+            let config = || Ok(StreamConfig::clone(own));
             let stream = self
                 .streams
                 .entry(format!("{} > {}", assigned.assignment.account(), own.name))
-                .or_insert_with(|| SurveyedStream { config: config(), consumers: BTreeMap::new() });
+                .or_insert_with(|| SurveyedStream {
+                    account: assigned.assignment.account().to_owned(),
+                    config: config(),
+                    consumers: BTreeMap::new(),
+                });
             // A replica writes its configuration with its next sync.
             if matches!(stream.config, Ok(_) | Err(Unusable::Incomplete(_))) {
                 stream.config = config();
             }
 
             for (name, consumer) in &assigned.consumers {
-                let config = || Ok(consumer_fields(&consumer.consumer.config));
+                let config = || Ok(ConsumerConfig::clone(&consumer.consumer.config));
                 stream.consumers.entry(name.clone()).or_insert_with(config);
             }
         }
     }
 }
 
-fn stored_consumer(files: &StreamFiles, name: String) -> Option<(String, Config)> {
+fn stored_consumer(
+    files: &StreamFiles,
+    name: String,
+) -> Option<(String, Result<ConsumerConfig, Unusable>)> {
     let meta = files.consumer_meta(&name).transpose()?;
-    Some((name, meta.map(|it| consumer_fields(&it.config))))
-}
-
-fn fields(num_replicas: i64, metadata: &Metadata) -> Fields {
-    Fields { num_replicas, metadata: metadata.clone(), go_skips_held: false }
-}
-
-fn consumer_fields(config: &ConsumerConfig) -> Fields {
-    let go_skips_held = config.max_ack_pending_per_subject().is_some() && config.go_skips_held();
-    Fields { go_skips_held, ..fields(config.num_replicas, &config.metadata) }
+    Some((name, meta.map(|it| it.config)))
 }

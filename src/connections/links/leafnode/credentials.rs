@@ -6,7 +6,7 @@ use crate::base::jwt::user::Permissions;
 use crate::core::server::ServerCore;
 
 /// Extracts the JWT and the seed from a credentials file.
-pub(super) fn credentials(content: &str) -> Option<(&str, &str)> {
+pub(crate) fn credentials(content: &str) -> Option<(&str, &str)> {
     let mut found = content.lines().scan(false, |behind_title, line| {
         let was =
             std::mem::replace(behind_title, line.starts_with("---") && line.contains("BEGIN"));

@@ -1,0 +1,111 @@
+//! Finds the stored streams and consumers that work differently than on a Go server.
+
+use super::Notes;
+use super::accounts::{Flow, covers};
+use jetstream::config::{ConsumerConfig, RetentionPolicy, StreamConfig};
+use jetstream::reserved::{Sender, is_reserved_destination};
+use jetstream::stream::config::{MAX_SUBJECTS, check_lengths};
+use sublist::subject::subjects_overlap;
+
+const OVER_LIMIT: &str = "a configuration exceeds a fixed limit, so it is served but cannot be \
+                          created again or restored; split the stream or consumer";
+
+pub(super) fn check_stream(
+    name: &str,
+    account: &str,
+    config: &StreamConfig,
+    flows: &[Flow],
+    notes: &mut Notes,
+) {
+    if check_lengths(config, 0).is_err() {
+        notes.may_break(name, OVER_LIMIT);
+    }
+    if let Some(republish) = &config.republish {
+        check_destination(name, &republish.destination, notes);
+    }
+    if config.allow_msg_schedules && config.retention == RetentionPolicy::Interest {
+        let text = "an interest stream refuses a schedule whose own subject no consumer takes; add a \
+                    consumer for the subjects of schedules";
+        notes.may_break(name, text);
+    }
+    if config.sealed && config.allow_msg_ttl {
+        let text =
+            "a sealed stream keeps messages past their TTL; delete the stream when they must go";
+        notes.may_break(name, text);
+    }
+    check_mirror(name, config, notes);
+
+    // Buckets roll up single subjects, which is always allowed.
+    let is_bucket = config.name.starts_with("KV_") || config.name.starts_with("OBJ_");
+    if config.allow_msg_schedules || (config.allow_rollup_hdrs && !is_bucket) {
+        let incoming = || flows.iter().filter(|flow| flow.to == account);
+        let reaches = |flow: &&Flow| config.subjects.iter().any(|it| overlap(it, &flow.received));
+        let shares_all = |from: &str| {
+            let is_shared = |it: &String| {
+                incoming().any(|flow| flow.from == from && covers(&flow.received, it))
+            };
+            config.sources.is_empty() && config.subjects.iter().all(is_shared)
+        };
+        if !incoming().filter(reaches).all(|flow| shares_all(&flow.from)) {
+            let text = "another account's rollups and schedules are refused if they act on subjects \
+                        that no import covers; import those subjects too";
+            notes.may_break(name, text);
+        }
+    }
+}
+
+fn check_mirror(name: &str, config: &StreamConfig, notes: &mut Notes) {
+    let Some(mirror) = &config.mirror else { return };
+    if !config.mirror_direct {
+        return;
+    }
+    let is_partial = !matches!(mirror.filter_subject.as_str(), "" | ">")
+        || !mirror.subject_transforms.is_empty()
+        || config.subject_transform.is_some()
+        || mirror.opt_start_seq > 1
+        || mirror.opt_start_time.is_some()
+        || config.retention != RetentionPolicy::Limits;
+    if is_partial {
+        let text = "a mirror that copies a part of its origin answers few or no direct gets for the \
+                    origin; read the mirror under its own name";
+        notes.may_break(name, text);
+    }
+}
+
+pub(super) fn check_consumer(
+    name: &str,
+    account: &str,
+    config: &ConsumerConfig,
+    flows: &[Flow],
+    notes: &mut Notes,
+) {
+    if config.filters().count() > MAX_SUBJECTS {
+        notes.may_break(name, OVER_LIMIT);
+    }
+    // A mirror or source subscribes to exactly its deliver subject.
+    if !config.is_push() || config.is_internal() {
+        return;
+    }
+    check_destination(name, &config.deliver_subject, notes);
+    if flows.iter().any(|flow| flow.from == account && covers(&flow.sent, &config.deliver_subject))
+    {
+        let text = "some receivers in another account get a delivery without its subject and cannot \
+                    acknowledge it; subscribe to exactly the deliver subject, and see the other cases \
+                    in docs/compatibility.md";
+        notes.may_break(name, text);
+    }
+}
+
+fn check_destination(name: &str, subject: &str, notes: &mut Notes) {
+    if is_reserved_destination(subject.as_bytes())
+        || !Sender::OnBehalf.may_publish(subject.as_bytes())
+    {
+        let text = "a reserved subject is refused as a deliver subject or republish destination; \
+                    choose an ordinary subject";
+        notes.may_break(name, text);
+    }
+}
+
+fn overlap(a: &str, b: &str) -> bool {
+    subjects_overlap(a.as_bytes(), b.as_bytes())
+}
