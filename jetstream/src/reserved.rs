@@ -102,12 +102,20 @@ impl Sender {
 /// have deliver subjects below `$JS.`, so only parts of that are reserved.
 pub fn is_reserved_destination(subject: &[u8]) -> bool {
     if let Some(rest) = subject.strip_prefix(b"$JS.") {
-        let first = rest.split(|byte| *byte == b'.').next();
-        return matches!(first, Some(b"ACK" | b"FC" | b"EVENT" | b"SNAPSHOT")) || is_api(subject);
+        return is_command(subject) || rest == b"EVENT" || rest.starts_with(b"EVENT.");
     }
     has_routing_prefix(subject)
         || subject.starts_with(b"_R_.")
         || subject == AUTH_CALLOUT.as_bytes()
+}
+
+/// Whether JetStream acts on a message with this subject: an API request, a pull request, a direct
+/// get, an acknowledgement, flow control or part of a snapshot transfer. Wildcards are ordinary
+/// tokens here, so `$JS.ACK.>` is a command subject and `$JS.>` is not.
+pub fn is_command(subject: &[u8]) -> bool {
+    let Some(rest) = subject.strip_prefix(b"$JS.") else { return false };
+    let first = rest.split(|byte| *byte == b'.').next();
+    matches!(first, Some(b"ACK" | b"FC" | b"SNAPSHOT")) || is_api(subject)
 }
 
 /// Whether this is a subject of the JetStream API, with or without a domain.

@@ -17,6 +17,7 @@ mod half_dead;
 mod hand_over;
 mod health;
 mod hostile;
+mod imports;
 mod isolation;
 mod layouts;
 mod leafnodes;

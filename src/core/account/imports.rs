@@ -16,6 +16,7 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::{is_subset_match, is_valid_subject, subject_has_wildcard};
 use ::sublist::transform::{SubjectTransform, transform_tokenize, transform_untokenize};
 use ahash::RandomState;
+use jetstream::reserved::is_command;
 use parser::compat::quote::quote_bytes;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -200,6 +201,22 @@ impl StreamImport {
         self.target.of(subject)
     }
 
+    /// Whether the import keeps a message on `subject` from a subscription of the importer.
+    ///
+    /// An import of `>` or `$JS.>` also matches the commands that the exporter sends to its own
+    /// JetStream. Clients and streams may observe those commands, but the importer's JetStream must
+    /// not execute them. An import that names commands, such as `$JS.ACK.>`, is meant to carry them.
+    pub(crate) fn withholds(&self, subject: &[u8], receiver: &Subscription) -> bool {
+        let may_execute = match &receiver.to {
+            Destination::Internal(endpoint) => !endpoint.stores(),
+            // The other side of a leafnode connection cannot tell that a message was imported.
+            Destination::Link(_) => true,
+            Destination::Client(_) | Destination::Mqtt(_) => false,
+            Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => true,
+        };
+        may_execute && is_command(subject) && !is_command(&self.to)
+    }
+
     /// Returns the subject of the shadow subscription in the exporting account for a subscription
     /// to `subject`, or `None` if no message of the stream can match it.
     pub fn shadow_subject(&self, subject: &[u8]) -> Option<Vec<u8>> {
@@ -237,6 +254,12 @@ pub(crate) fn shadows<'a>(
 ) -> impl Iterator<Item = (&'a Arc<Account>, Arc<Subscription>)> + 'a {
     imports.iter().filter_map(move |import| {
         let there = import.shadow_subject(subscription.subject())?;
+        // Other servers would choose this queue member for direct gets that it never receives.
+        if subscription.queue().is_some() && import.withholds(subscription.subject(), subscription)
+        {
+            return None;
+        }
+
         let shadow = Shadow {
             import: import.clone(),
             importer: account.clone(),

@@ -71,6 +71,9 @@ impl<'a> Message<'a> {
         if !is_client && !Sender::OnBehalf.may_publish(subject) {
             return None;
         }
+        if shadow.import.withholds(subject, &shadow.parent) {
+            return None;
+        }
 
         let keeps_form = match &shadow.parent.to {
             // A stream publishes its acknowledgement in its own account.

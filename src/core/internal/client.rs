@@ -58,6 +58,8 @@ pub struct SubscribeOptions {
     pub refuses: Option<fn(&[u8]) -> bool>,
     /// What it does with JetStream deliveries.
     pub takes: Takes,
+    /// No stream import leads to the subscription, whichever subjects the import names.
+    pub ignores_stream_imports: bool,
     /// It represents a service of the system account, which trace-only messages do not reach.
     pub is_service: bool,
     /// Every server of the cluster has the same subscription for its own clients, so it is not sent
@@ -227,7 +229,9 @@ impl Client {
         let sid = tag.to_string();
         let subscription = Arc::new(Subscription::new(subject, queue, sid.as_bytes(), to));
         self.account.subscribe(&subscription)?;
-        self.account.add_internal_shadows(&subscription);
+        if !options.ignores_stream_imports {
+            self.account.add_internal_shadows(&subscription);
+        }
         Ok(Interest(subscription))
     }
 }

@@ -148,6 +148,29 @@ fn taken_by(target: Target) -> Takes {
     }
 }
 
+/// Whether a target takes no message of any stream import. The API needs the requester's identity,
+/// which only a service import provides, and the other such targets listen only to servers.
+fn ignores_stream_imports(target: Target) -> bool {
+    match target {
+        Target::Api
+        | Target::Forwarded
+        | Target::Fallback
+        | Target::DeadLetter(_)
+        | Target::Group(_)
+        | Target::Cluster => true,
+        Target::Publish(_)
+        | Target::Source(..)
+        | Target::DirectGet(_)
+        | Target::DirectGetLast(_)
+        | Target::Ack(_)
+        | Target::StreamAck(_)
+        | Target::FlowControl(_)
+        | Target::Next(_)
+        | Target::SnapshotAck(_)
+        | Target::Restore(_) => false,
+    }
+}
+
 /// The tag of a watch.
 fn watch_tag(watcher: Watcher) -> u64 {
     match watcher {
@@ -462,6 +485,7 @@ impl Host for Driver<'_> {
         let options = SubscribeOptions {
             refuses,
             takes: taken_by(target),
+            ignores_stream_imports: ignores_stream_imports(target),
             is_service,
             is_everywhere: is_service && !is_system && subscriptions.clustered,
             is_routed: is_service,
