@@ -5,20 +5,20 @@
 //! replies only when the stream's leader has confirmed that it knows the consumer's filters. A Go
 //! server cannot be asked, and has this gap.
 //!
-//! The update of a stream with strong reads waits in the same way for one follower after the other:
-//! one that does not know the setting yet would answer gets without asking its leader.
+//! The update of a stream with strong reads waits in the same way for the followers: a follower
+//! that does not know the setting yet would answer gets without asking its leader.
 //!
 //! ```text
-//! $JSC.KNOWS.<peer id>.ask    {account, stream, consumer, fingerprint}, answered only by a shard that knows it
-//! $JSC.KNOWS.<peer id>.<key>  the reply
+//! $JSC.KNOWS.<peer id>.ask                 {account, stream, consumer, fingerprint}, answered only by a shard that knows it
+//! $JSC.KNOWS.<peer id>.<key>-<asked peer>  the reply
 //! ```
 //!
-//! Invariant: no reply waits longer than the timeout.
+//! Invariant: neither a timeout nor the absence of a leader or a route releases a consumer's reply.
 
 use super::replies::Reply;
 use crate::meta::convergence::Asset;
-use crate::raft::Time;
 use crate::raft::types::PeerId;
+use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use crate::shard::replica::Replicas;
 use crate::shard::replica::reads::is_strong;
@@ -27,15 +27,18 @@ use jetstream::guarantees::READ_CONSISTENCY;
 use jetstream::shard::{Announcement, AssetId, ConsumerId, Incoming, Shard};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh64::xxh64;
 
 /// The prefix of the subjects of questions and answers.
 pub(crate) const PREFIX: &str = "$JSC.KNOWS.";
 const ASK: &str = "ask";
-/// The longest that a reply waits. Clients give up after five seconds.
-const TIMEOUT: Time = Time::from_secs(3);
-/// The maximum number of replies that wait; further ones are sent at once.
+/// The longest that a stream's update waits for its followers. A minority that hangs must not
+/// block updates, and clients give up after five seconds.
+const MAX_FOLLOWER_WAIT: Time = Time::from_secs(3);
+/// Questions are repeated less often as a reply waits longer, up to this interval.
+const MAX_ASK_INTERVAL: Time = Time::from_millis(250);
+/// The maximum number of replies that wait. Beyond that the oldest reply is dropped.
 const MAX_WAITING: usize = 1_024;
 
 /// A random number that the reply to a question carries in its subject.
@@ -52,11 +55,10 @@ pub(crate) struct Waiting {
     /// The asset's id in the engine.
     pub local: AssetId,
     pub reply: Reply,
-    until: Time,
-    /// The peer whose answer is due.
-    asked: PeerId,
-    /// The last peer that has answered.
-    confirmed: Option<PeerId>,
+    since: Time,
+    ask_at: Time,
+    /// The peers that have answered.
+    confirmed: BTreeSet<PeerId>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -81,18 +83,14 @@ impl Confirmations {
         self.0.keys().copied().collect()
     }
 
-    /// Asks again. Returns the client's reply if it cannot be confirmed any more.
+    /// Asks again if that is due. Returns the client's reply if no confirmation is missing.
     pub(crate) fn retry(
         &mut self,
         key: Key,
         replicas: &Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> Option<Waiting> {
-        let waiting = self.0.get_mut(&key)?;
-        if cx.time < waiting.until
-            && let Some(peer) = query_next(&waiting.asset, key, waiting.confirmed, replicas, cx)
-        {
-            waiting.asked = peer;
+        if self.0.get_mut(&key)?.lacks_confirmation(key, replicas, cx) {
             return None;
         }
         self.0.remove(&key)
@@ -110,20 +108,28 @@ impl Confirmations {
         let has_strong_reads = local.stream().is_some_and(|id| is_strong(id, cx.engine));
         let may_wait = asset.consumer.is_some()
             || (has_strong_reads && reply.announcement == Announcement::Updated);
-        if !may_wait || self.0.len() >= MAX_WAITING {
+        if !may_wait {
             return false;
         }
 
         let key = Key(cx.random.next());
-        let Some(asked) = query_next(asset, key, None, replicas, cx) else { return false };
-        let waiting = Waiting {
+        let mut waiting = Waiting {
             asset: asset.clone(),
-            asked,
-            confirmed: None,
             local,
             reply: reply.clone(),
-            until: cx.time + TIMEOUT,
+            since: cx.time,
+            ask_at: cx.time,
+            confirmed: BTreeSet::new(),
         };
+        if !waiting.lacks_confirmation(key, replicas, cx) {
+            return false;
+        }
+
+        if self.0.len() >= MAX_WAITING
+            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, waiting)| waiting.since)
+        {
+            self.0.remove(&oldest);
+        }
         self.0.insert(key, waiting);
         true
     }
@@ -148,11 +154,10 @@ impl Confirmations {
     ) -> Option<Waiting> {
         let last = subject.rsplit('.').next().unwrap_or_default();
         if last != ASK {
-            let number: u64 = last.parse().ok()?;
-            let waiting = self.0.remove(&Key(number))?;
-            // With a new key, a repeated answer does not count for the next peer.
-            let key = Key(number.wrapping_add(1));
-            self.0.insert(key, Waiting { confirmed: Some(waiting.asked), ..waiting });
+            let (key, peer) = last.split_once('-')?;
+            let key = Key(key.parse().ok()?);
+            let peer = PeerId(peer.as_bytes().try_into().ok()?);
+            self.0.get_mut(&key)?.confirmed.insert(peer);
             return self.retry(key, replicas, cx);
         }
 
@@ -166,34 +171,59 @@ impl Confirmations {
     }
 }
 
-/// Asks the next peer after `confirmed` that must know of the asset, and returns it. `None` if
-/// there is no need, or nobody who could answer.
-fn query_next(
-    asset: &Asset,
-    key: Key,
-    confirmed: Option<PeerId>,
-    replicas: &Replicas,
-    cx: &mut ClusterContext<'_>,
-) -> Option<PeerId> {
-    let local = cx.engine.hosted(&asset.account, &asset.stream)?;
-    let raft = cx.groups.raft(replicas.group_id(local)?)?;
-    let is_interest = cx.engine.stream(local)?.config().retention == RetentionPolicy::Interest;
-    let mut peers = match asset.consumer {
-        None if is_strong(local, cx.engine) => raft.members().peers.clone(),
-        Some(_) if is_interest && confirmed.is_none() => vec![raft.leader()?],
-        _ => return None,
-    };
-    peers.retain(|peer| Some(*peer) > confirmed && *peer != cx.own && !cx.nodes.is_old(*peer));
-    peers.sort_unstable();
+impl Waiting {
+    /// Returns whether the reply must still wait, and asks the peers that have yet to confirm.
+    fn lacks_confirmation(
+        &mut self,
+        key: Key,
+        replicas: &Replicas,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        let Some(mut peers) = self.required_peers(replicas, cx) else { return true };
+        let is_go = |peer| cx.nodes.get(peer).is_some_and(|node| node.is_go);
+        peers.retain(|peer| *peer != cx.own && !is_go(*peer) && !self.confirmed.contains(peer));
+        if peers.is_empty() {
+            return false;
+        }
 
-    let (account, stream) = (asset.account.clone(), asset.stream.clone());
-    let consumer = asset.consumer.clone().unwrap_or_default();
-    let fingerprint = fingerprint(&account, &stream, &consumer, cx)?;
-    let question = json!(BarrierRequest { account, stream, consumer, fingerprint }).to_string();
-    let reply = format!("{PREFIX}{}.{}", cx.own, key.0);
-    peers
-        .into_iter()
-        .find(|peer| cx.send_request(&format!("{PREFIX}{peer}.{ASK}"), &reply, question.as_bytes()))
+        if self.ask_at <= cx.time {
+            self.ask_at = cx.time + MAX_ASK_INTERVAL.min(cx.time.saturating_sub(self.since) / 4);
+            self.ask(key, &peers, cx);
+        }
+        true
+    }
+
+    /// Returns the peers that must know of the asset, or `None` while an interest stream has no
+    /// known leader. A deleted asset and an unreplicated stream need no peer.
+    fn required_peers(&self, replicas: &Replicas, cx: &ClusterContext<'_>) -> Option<Vec<PeerId>> {
+        let Some(entry) = cx.engine.entry(self.local) else { return Some(Vec::new()) };
+        let stream = entry.id();
+        let Some(group) = replicas.group_id(stream) else { return Some(Vec::new()) };
+
+        if self.asset.consumer.is_some() {
+            let retention = cx.engine.stream(stream).map(|stream| stream.config().retention);
+            if retention == Some(RetentionPolicy::Interest)
+                && cx.meta.assignments().has(&self.asset)
+            {
+                return cx.groups.raft(group).and_then(Raft::leader).map(|leader| vec![leader]);
+            }
+        } else if is_strong(stream, cx.engine) && cx.time < self.since + MAX_FOLLOWER_WAIT {
+            let members = cx.groups.peers(group).iter().copied();
+            return Some(members.filter(|peer| cx.has_extensions(*peer)).collect());
+        }
+        Some(Vec::new())
+    }
+
+    fn ask(&self, key: Key, peers: &[PeerId], cx: &mut ClusterContext<'_>) {
+        let Asset { account, stream, consumer } = self.asset.clone();
+        let consumer = consumer.unwrap_or_default();
+        let Some(fingerprint) = fingerprint(&account, &stream, &consumer, cx) else { return };
+        let question = json!(BarrierRequest { account, stream, consumer, fingerprint }).to_string();
+        for peer in peers {
+            let reply = format!("{PREFIX}{}.{}-{peer}", cx.own, key.0);
+            cx.send_request(&format!("{PREFIX}{peer}.{ASK}"), &reply, question.as_bytes());
+        }
+    }
 }
 
 /// A hash of what decides which messages an assigned consumer wants. Without a `name`: of the
@@ -218,7 +248,6 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
 
     use serde_json::json;
-    use std::time::Duration;
 
     #[test]
     fn a_creation_gets_its_reply_when_the_leader_fails_while_it_awaits_the_streams_leader() {
@@ -248,28 +277,67 @@ mod tests {
         assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
     }
 
-    #[test]
-    fn an_interest_stream_keeps_the_first_message_for_a_consumer_that_its_leader_hears_of_late() {
-        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+    /// Sends the request for a consumer that the stream's leader does not hear of. Returns the
+    /// inbox of the reply.
+    fn create_behind_the_leaders_back(cluster: &mut TestCluster) -> usize {
         let late = (cluster.leading("") + 1) % 3;
         cluster.make_leader("S", late);
         cluster.seconds(2);
         cluster.drop_messages("_meta_", Some(late));
+
         let inbox = cluster.subscribe(0, "created");
-        let request = json!({ "stream_name": "S", "config": { "durable_name": "c", "ack_policy": "explicit" } });
+        let config = json!({ "durable_name": "c", "ack_policy": "explicit" });
+        let request = json!({ "stream_name": "S", "config": config });
         cluster.publish(0, "$JS.API.CONSUMER.CREATE.S.c", "created", "", &request.to_string());
-        for tenths in 0.. {
-            cluster.run_for(Duration::from_millis(100));
-            if !cluster.take(inbox).is_empty() {
-                break;
-            }
-            assert!(tenths < 100, "no answer\n{}", cluster.log());
-            if tenths == 10 {
-                cluster.drop_nothing();
-            }
+        inbox
+    }
+
+    /// The reply reported success after three seconds, or at once if the question had no receiver.
+    #[test]
+    fn a_consumer_is_not_confirmed_until_the_leader_of_its_interest_stream_knows_it() {
+        for hidden_interest in [None, Some(super::PREFIX)] {
+            let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+            cluster.hide_interest(hidden_interest);
+            let inbox = create_behind_the_leaders_back(&mut cluster);
+            cluster.seconds(12);
+            assert_eq!(cluster.take(inbox).len(), 0, "{hidden_interest:?}");
+
+            cluster.drop_nothing();
+            cluster.seconds(3);
+            assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
+            assert_eq!(cluster.send("s.a", "", "first")["seq"], 1);
+            assert_eq!(cluster.consume("c", 1), ["first"]);
         }
-        assert_eq!(cluster.send("s.a", "", "first")["seq"], 1);
-        cluster.drop_nothing();
-        assert_eq!(cluster.content("S"), ["first"]);
+    }
+
+    #[test]
+    fn the_successor_of_a_silent_leader_confirms_a_consumer() {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+        cluster.make_meta_leader(0);
+        let inbox = create_behind_the_leaders_back(&mut cluster);
+        cluster.seconds(5);
+        cluster.kill(1, false);
+        cluster.seconds(10);
+        assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
+    }
+
+    #[test]
+    fn a_new_filter_is_not_confirmed_while_the_stream_has_no_leader() {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+        cluster.add_consumer(json!({ "filter_subject": "s.a" }));
+        cluster.mute(&["$NRG.V.S-"]);
+        cluster.publish(0, "$JS.API.STREAM.LEADER.STEPDOWN.S", "nobody", "", "");
+        cluster.seconds(10);
+
+        let inbox = cluster.subscribe(0, "updated");
+        let config = json!({ "durable_name": "c", "ack_policy": "explicit" });
+        let request = json!({ "stream_name": "S", "config": config });
+        cluster.publish(0, "$JS.API.CONSUMER.CREATE.S.c", "updated", "", &request.to_string());
+        cluster.seconds(4);
+        assert_eq!(cluster.take(inbox).len(), 0);
+
+        cluster.mute(&[]);
+        cluster.seconds(12);
+        assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
     }
 }

@@ -266,8 +266,7 @@ impl Assets {
         }
     }
 
-    /// Asks for the missing confirmations again, and sends the replies that cannot be confirmed any
-    /// more.
+    /// Asks for the missing confirmations again, and sends the replies that no longer need one.
     pub(crate) fn retry_confirmations(&mut self, cx: &mut ClusterContext<'_>) {
         for key in self.confirmations.keys() {
             if let Some(waiting) = self.confirmations.retry(key, &self.replicas, cx) {
