@@ -101,5 +101,8 @@ fn replay(mode: Mode, file: &Path) -> io::Result<bool> {
     for sentence in &run.deliberate {
         println!("deliberate: {sentence}");
     }
+    if let Some(divergence) = &run.divergence {
+        println!("ended by: {}\n{}", divergence.cause, divergence.difference);
+    }
     Ok(run.differences.is_empty())
 }

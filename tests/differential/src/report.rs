@@ -4,6 +4,7 @@ use crate::comparison::Difference;
 use crate::coverage::Coverage;
 use crate::execution::Run;
 use crate::programs::Program;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fmt, fs, io};
@@ -15,10 +16,13 @@ type Groups = BTreeMap<String, BTreeSet<u64>>;
 #[derive(Default)]
 pub struct Report {
     programs: usize,
+    finished_programs: usize,
     generated_steps: usize,
     compared_steps: usize,
     coverage: Coverage,
     deliberate: Groups,
+    /// The programs that ended early, each under one cause.
+    ended: Groups,
     unrepeated: Groups,
     confirmed: Groups,
 }
@@ -34,6 +38,10 @@ impl Report {
         }
         for sentence in &run.deliberate {
             add(&mut self.deliberate, sentence, seed);
+        }
+        match &run.divergence {
+            Some(divergence) => add(&mut self.ended, divergence.cause, seed),
+            None => self.finished_programs += 1,
         }
     }
 
@@ -76,16 +84,21 @@ impl fmt::Display for Report {
         writeln!(out, "{}", self.coverage)?;
         for (title, groups) in [
             ("deliberate", &self.deliberate),
+            ("ended by", &self.ended),
             ("did not repeat", &self.unrepeated),
             ("DIFFERENT", &self.confirmed),
         ] {
+            let mut groups = Vec::from_iter(groups);
+            groups.sort_by_key(|(_, seeds)| Reverse(seeds.len()));
             for (name, seeds) in groups {
                 let first: Vec<_> = seeds.iter().take(3).collect();
                 writeln!(out, "{title}: {name} ({} programs, as {first:?})", seeds.len())?;
             }
         }
-        let Report { programs, compared_steps, generated_steps, .. } = self;
-        write!(out, "{programs} programs, {compared_steps} of {generated_steps} steps compared, ")?;
+        let Report { programs, finished_programs, compared_steps, generated_steps, .. } = self;
+        let percent = 100 * finished_programs / programs.max(&1);
+        write!(out, "{finished_programs} of {programs} programs ran to their end ({percent} %), ")?;
+        write!(out, "{compared_steps} of {generated_steps} steps compared, ")?;
         write!(out, "{} kinds of difference", self.confirmed.len())
     }
 }

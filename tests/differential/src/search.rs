@@ -1,7 +1,7 @@
 //! Runs the programs of many seeds, repeats those that differ, and shrinks one for each signature.
 
 use crate::Options;
-use crate::comparison::Difference;
+use crate::comparison::{Difference, Divergence};
 use crate::execution::{Pace, Pair};
 use crate::programs::{self, Program};
 use crate::report::{self, Report};
@@ -65,6 +65,13 @@ impl Job<'_> {
             for gone in suspected.iter().filter(|it| !is_among(it, &run.differences)) {
                 self.report.lock().add_unrepeated(seed, gone);
             }
+        }
+
+        if let Some(Divergence { cause, difference }) = &run.divergence {
+            let taken = Program { steps: program.steps[..difference.step].to_vec() };
+            let file =
+                self.options.reports.join(format!("{:?}-{seed}-ended.txt", self.options.mode));
+            fs::write(file, format!("{taken}ended by: {cause}\n{difference}"))?;
         }
 
         let mut report = self.report.lock();

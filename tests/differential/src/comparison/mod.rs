@@ -19,6 +19,9 @@ use std::{fmt, io};
 /// The parts of an observation, with causes before their consequences.
 const PARTS: [&str; 5] = ["reply", "state", "neighbour", "messages", "events"];
 
+/// The cause of a divergence that is not deliberate.
+pub const UNEXPLAINED: &str = "a difference that no rule explains";
+
 /// The result of one comparison.
 #[derive(Default)]
 pub struct Verdict {
@@ -28,8 +31,16 @@ pub struct Verdict {
     pub explained: Vec<(String, &'static Deliberate)>,
     /// Whether waiting would change nothing.
     pub is_final: bool,
-    /// Whether the sides hold different things, so that later steps would only show consequences.
-    pub has_diverged: bool,
+    /// Set if the sides hold different things, so that later steps would only show consequences.
+    pub divergence: Option<Divergence>,
+}
+
+/// Why a program ends early.
+pub struct Divergence {
+    /// The sentence of the deliberate difference, or [`UNEXPLAINED`].
+    pub cause: &'static str,
+    /// All places that differ, including the explained places.
+    pub difference: Difference,
 }
 
 /// How the sides differ after one step.
@@ -59,23 +70,24 @@ pub fn judge(context: &Context, previous: &Verdict) -> Verdict {
         compare(part, context.left.get(part), context.right.get(part), &mut mismatches);
     }
 
+    let all = Difference::of_step(context, mismatches.clone());
     let mut explained = Vec::new();
     mismatches.retain(|mismatch| {
         let entry = deliberate::explain(context, mismatch, &previous.explained);
         explained.extend(entry.map(|entry| (mismatch.path.clone(), entry)));
         entry.is_none()
     });
-    if explained.iter().any(|(_, entry)| entry.effect == Effect::Diverges) {
-        return Verdict { difference: None, explained, is_final: false, has_diverged: true };
+    let diverge = |cause| all.map(|difference| Divergence { cause, difference });
+    if let Some((_, entry)) = explained.iter().find(|(_, entry)| entry.effect == Effect::Diverges) {
+        let divergence = diverge(entry.sentence);
+        return Verdict { difference: None, explained, is_final: false, divergence };
     }
 
     let is_final = mismatches.iter().all(Mismatch::is_within_message);
     let has_diverged = mismatches.iter().any(Mismatch::is_lasting);
-    let signature = mismatches.first().map(|it| format!("{}: {}", context.step.call(), it.kind()));
-    let step = context.earlier.len() + 1;
-    let difference =
-        signature.map(|signature| Difference { step, signature, mismatches, logs: None });
-    Verdict { difference, explained, is_final, has_diverged }
+    let divergence = if has_diverged { diverge(UNEXPLAINED) } else { None };
+    let difference = Difference::of_step(context, mismatches);
+    Verdict { difference, explained, is_final, divergence }
 }
 
 fn compare(path: &str, left: Option<&Value>, right: Option<&Value>, found: &mut Vec<Mismatch>) {
@@ -193,6 +205,12 @@ impl Mismatch {
 }
 
 impl Difference {
+    /// Describes the mismatches of a step, if there are any.
+    fn of_step(context: &Context, mismatches: Vec<Mismatch>) -> Option<Difference> {
+        let signature = format!("{}: {}", context.step.call(), mismatches.first()?.kind());
+        Some(Difference { step: context.earlier.len() + 1, signature, mismatches, logs: None })
+    }
+
     /// Describes a server that died or hung in the last of `steps`.
     pub fn of_failure(steps: &[Step], error: &io::Error, logs: [String; 2]) -> Difference {
         let signature = format!("{}: {error}", steps.last().map_or("connect", Step::call));
@@ -251,7 +269,8 @@ mod tests {
         assert!(verdict(state(1), state(1)).difference.is_none());
 
         let verdict = verdict(state(1), state(2));
-        assert!(verdict.has_diverged && !verdict.is_final);
+        assert!(!verdict.is_final);
+        assert_eq!(verdict.divergence.expect("diverged").cause, UNEXPLAINED);
         assert_eq!(verdict.difference.expect("one").signature, "connections: state.num_pending");
     }
 
@@ -261,6 +280,6 @@ mod tests {
         assert!(!verdict(reply(json!({})), json!({})).is_final);
 
         let verdict = verdict(reply(json!({"streams": null})), reply(json!({})));
-        assert!(verdict.is_final && !verdict.has_diverged && verdict.difference.is_some());
+        assert!(verdict.is_final && verdict.divergence.is_none() && verdict.difference.is_some());
     }
 }

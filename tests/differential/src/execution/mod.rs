@@ -12,7 +12,7 @@ mod wire;
 
 pub use wire::Message;
 
-use crate::comparison::{self, Context, Difference, Verdict};
+use crate::comparison::{self, Context, Difference, Divergence, UNEXPLAINED, Verdict};
 use crate::mode::{Mode, Side};
 use crate::programs::{Action, Program, Step};
 use serde_json::Value;
@@ -54,6 +54,8 @@ pub struct Run {
     pub differences: Vec<Difference>,
     /// The sentences of docs/compatibility.md that explained other differences.
     pub deliberate: BTreeSet<&'static str>,
+    /// Why the program ended before all its steps were compared.
+    pub divergence: Option<Divergence>,
 }
 
 /// The servers of both sides, which are replaced when they fail or have no unused accounts.
@@ -85,7 +87,9 @@ impl Pair {
         if let Err(error) = result {
             let steps = &program.steps[..program.steps.len().min(run.observations.len() + 1)];
             let logs = servers.each_ref().map(Servers::last_logs);
-            run.differences.push(Difference::of_failure(steps, &error, logs));
+            let difference = Difference::of_failure(steps, &error, logs);
+            run.differences.push(difference.clone());
+            run.divergence = Some(Divergence { cause: UNEXPLAINED, difference });
         } else if TENANTS.contains(&(tenant + 1)) {
             self.running = Some((servers, tenant + 1));
         }
@@ -116,7 +120,8 @@ impl Lockstep {
             verdict = self.settle(&mut sessions, &program.steps[..index], step, &verdict)?;
             self.run.deliberate.extend(verdict.explained.iter().map(|(_, entry)| entry.sentence));
             self.run.differences.extend(verdict.difference.take());
-            if verdict.has_diverged {
+            if verdict.divergence.is_some() {
+                self.run.divergence = verdict.divergence;
                 break;
             }
         }
