@@ -34,6 +34,9 @@ struct Options {
     /// Leaves out the seeds of these themes.
     #[arg(long, value_delimiter = ',')]
     skip: Vec<Theme>,
+    /// Also reads directly after each reply, without polling, and reports the stale reads.
+    #[arg(long)]
+    immediate: bool,
     /// Programs that run at once, each on servers of its own.
     #[arg(long, default_value = "4")]
     jobs: NonZeroUsize,
@@ -75,7 +78,7 @@ fn main() -> ExitCode {
     }
 
     let is_same = match &options.replay {
-        Some(file) => replay(options.mode, file),
+        Some(file) => replay(&options, file),
         None => search::run(&options),
     };
     match is_same {
@@ -89,9 +92,9 @@ fn main() -> ExitCode {
 }
 
 /// Runs a saved program, and returns whether both sides did the same.
-fn replay(mode: Mode, file: &Path) -> io::Result<bool> {
+fn replay(options: &Options, file: &Path) -> io::Result<bool> {
     let program: Program = fs::read_to_string(file)?.parse()?;
-    let run = Pair::new(mode)?.run(&program, Pace::CAREFUL)?;
+    let run = Pair::new(options.mode, options.immediate)?.run(&program, Pace::CAREFUL)?;
     for (step, observation) in program.steps.iter().zip(&run.observations) {
         println!("{step}\n    {observation}");
     }

@@ -25,6 +25,10 @@ pub struct Report {
     ended: Groups,
     unrepeated: Groups,
     confirmed: Groups,
+    /// The number of steps that were followed by immediate reads.
+    read_steps: usize,
+    /// How often each kind of immediate read was stale, on the left and on the right.
+    stale_reads: BTreeMap<String, [usize; 2]>,
 }
 
 impl Report {
@@ -42,6 +46,18 @@ impl Report {
         match &run.divergence {
             Some(divergence) => add(&mut self.ended, divergence.cause, seed),
             None => self.finished_programs += 1,
+        }
+    }
+
+    /// Counts the immediate reads of a run.
+    pub fn add_stale_reads(&mut self, run: &Run) {
+        self.read_steps += run.stale_reads.len();
+        for stale in &run.stale_reads {
+            for (side, kinds) in stale.kinds().into_iter().enumerate() {
+                for kind in kinds {
+                    self.stale_reads.entry(kind).or_default()[side] += 1;
+                }
+            }
         }
     }
 
@@ -82,6 +98,12 @@ fn add(groups: &mut Groups, name: &str, seed: u64) {
 impl fmt::Display for Report {
     fn fmt(&self, out: &mut fmt::Formatter) -> fmt::Result {
         writeln!(out, "{}", self.coverage)?;
+        if self.read_steps > 0 {
+            writeln!(out, "{} steps were followed by immediate reads", self.read_steps)?;
+        }
+        for (kind, [left, right]) in &self.stale_reads {
+            writeln!(out, "stale: {kind} ({left} times left, {right} times right)")?;
+        }
         for (title, groups) in [
             ("deliberate", &self.deliberate),
             ("ended by", &self.ended),

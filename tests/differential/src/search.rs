@@ -14,7 +14,8 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let seeds = Mutex::new(options.seeds());
     let report = Mutex::new(Report::default());
     let work = || {
-        let mut job = Job { options, report: &report, pair: Pair::new(options.mode)? };
+        let pair = Pair::new(options.mode, options.immediate)?;
+        let mut job = Job { options, report: &report, pair };
         iter::from_fn(|| seeds.lock().next()).try_for_each(|seed| job.examine(seed))
     };
     let result = thread::scope(|scope| {
@@ -55,6 +56,8 @@ impl Job<'_> {
         program: &Program,
     ) -> io::Result<Vec<Difference>> {
         let mut run = self.pair.run(program, Pace::QUICK)?;
+        // Repetitions would bias the counts, because only our server's stale reads cause them.
+        self.report.lock().add_stale_reads(&run);
         let mut suspected = Vec::new();
         for pace in [Pace::CAREFUL, Pace::SLOW] {
             if run.differences.iter().all(|it| self.report.lock().is_confirmed(it)) {

@@ -6,9 +6,11 @@ mod normalise;
 mod redeliveries;
 #[cfg(test)]
 mod rule_tests;
+mod stale_reads;
 
 pub use context::Context;
 pub use normalise::Normaliser;
+pub use stale_reads::StaleReads;
 
 use crate::programs::Step;
 use deliberate::{Deliberate, Effect};

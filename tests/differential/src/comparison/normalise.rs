@@ -16,6 +16,8 @@ const FIXED_YEARS: [&str; 4] = ["0001", "1970", "2001", "2100"];
 /// Normalises the observations of one program on one side.
 pub struct Normaliser {
     mode: Mode,
+    /// Whether the run has immediate reads, which can fail or succeed by chance.
+    immediate: bool,
     /// What the names of the program's accounts and users end with.
     suffix: String,
     /// The servers' time at the start of each step.
@@ -24,8 +26,8 @@ pub struct Normaliser {
 
 impl Normaliser {
     /// Begins a program in the accounts with the number `tenant`.
-    pub fn new(mode: Mode, tenant: usize) -> Normaliser {
-        Normaliser { mode, suffix: format!("_{tenant}"), starts: Vec::new() }
+    pub fn new(mode: Mode, immediate: bool, tenant: usize) -> Normaliser {
+        Normaliser { mode, immediate, suffix: format!("_{tenant}"), starts: Vec::new() }
     }
 
     /// Notes the time at which the next step begins.
@@ -116,6 +118,7 @@ impl Normaliser {
     fn is_left_out(&self, parent: &str, field: &str) -> bool {
         match (parent, field) {
             ("client", "rtt") | ("Nats-Request-Info", "rtt") | ("api", "inflight") => true,
+            ("api", "total" | "errors") if self.immediate => true,
             // The servers of a cluster tell each other of their usage only every few seconds.
             ("api", "total" | "errors") | ("" | "response", "memory" | "storage")
                 if self.mode.is_clustered() =>
@@ -222,7 +225,7 @@ mod tests {
 
     #[test]
     fn chance_is_replaced_but_zeros_and_the_step_of_a_message_stay() {
-        let mut normaliser = Normaliser::new(Mode::Go, 12);
+        let mut normaliser = Normaliser::new(Mode::Go, false, 12);
         normaliser.begin_step("2030-05-01T10:00:00Z");
         normaliser.begin_step("2030-05-01T10:00:00.25Z");
         for (field, mut value, expected) in [

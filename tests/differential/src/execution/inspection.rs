@@ -2,11 +2,11 @@
 //! no advisories and changes no counters in the program's account.
 
 use super::poll;
-use super::wire::Wire;
+use super::wire::{Message, REQUEST_TIMEOUT, Wire};
 use crate::programs::Fields;
 use serde_json::{Value, json};
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// What the replicas of a stream or of a consumer must agree on.
 const REPLICATED: [&str; 12] = [
@@ -22,6 +22,18 @@ const REPLICATED: [&str; 12] = [
     "/ack_floor/stream_seq",
     "/num_ack_pending",
     "/num_redelivered",
+];
+
+/// The API calls, with their bodies, by which a client checks the effect of a confirmed step.
+const CLIENT_READS: [(&str, &str); 8] = [
+    ("DIRECT.GET.A", r#"{"last_by_subj": "a.>"}"#),
+    ("STREAM.INFO.A", ""),
+    ("CONSUMER.INFO.A.C", ""),
+    ("CONSUMER.INFO.A.D", ""),
+    ("CONSUMER.INFO.A.P", ""),
+    ("STREAM.MSG.GET.A", r#"{"last_by_subj": "a.>"}"#),
+    ("CONSUMER.NAMES.A", ""),
+    ("STREAM.NAMES", ""),
 ];
 
 /// An account as all servers report it.
@@ -78,6 +90,26 @@ pub fn account(system: &mut Wire, servers: usize, name: &str) -> io::Result<Acco
         }
     }
     Ok(Account { assets, now: text(&reports[0]["data"]["now"]).into() })
+}
+
+/// Sends all of [`CLIENT_READS`] before it waits, and returns each answered call with its reply.
+pub fn client_reads(client: &mut Wire) -> io::Result<Vec<(&'static str, Message)>> {
+    let mut awaited = Vec::new();
+    for (call, body) in CLIENT_READS {
+        awaited.push((call, client.send_request(&format!("$JS.API.{call}"), body.as_bytes())?));
+    }
+
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let allows_direct = |(_, reply): &(_, Message)| reply.body()["config"]["allow_direct"] == true;
+    let mut replies = Vec::new();
+    for (call, inbox) in awaited.into_iter().rev() {
+        // The stream's info tells whether the direct get will have a reply.
+        if call.starts_with("DIRECT") && !replies.iter().any(allows_direct) {
+            continue;
+        }
+        replies.extend(client.take(&inbox, deadline)?.map(|reply| (call, reply)));
+    }
+    Ok(replies)
 }
 
 /// Returns the counters and subscriptions of an account's connections, by their names.

@@ -1,7 +1,8 @@
 //! Runs a program on both sides in lockstep.
 //!
 //! Much of what a step causes happens after its reply. So both sides are polled until they show the
-//! same, and only what still differs when patience ends is a difference.
+//! same, and only what still differs when patience ends is a difference. Polling hides a reply that
+//! precedes its effect, so with `--immediate` a client also reads directly after each reply.
 
 mod backup;
 mod inspection;
@@ -12,7 +13,9 @@ mod wire;
 
 pub use wire::Message;
 
-use crate::comparison::{self, Context, Difference, Divergence, UNEXPLAINED, Verdict};
+use crate::comparison::{
+    self, Context, Difference, Divergence, Normaliser, StaleReads, UNEXPLAINED, Verdict,
+};
 use crate::mode::{Mode, Side};
 use crate::programs::{Action, Program, Step};
 use serde_json::Value;
@@ -54,6 +57,8 @@ pub struct Run {
     pub differences: Vec<Difference>,
     /// The sentences of docs/compatibility.md that explained other differences.
     pub deliberate: BTreeSet<&'static str>,
+    /// The stale reads of each step that was followed by immediate reads.
+    pub stale_reads: Vec<StaleReads>,
     /// Why the program ended before all its steps were compared.
     pub divergence: Option<Divergence>,
 }
@@ -61,6 +66,7 @@ pub struct Run {
 /// The servers of both sides, which are replaced when they fail or have no unused accounts.
 pub struct Pair {
     mode: Mode,
+    immediate: bool,
     sides: [Side; 2],
     /// The servers, with the number of their first unused accounts.
     running: Option<([Servers; 2], usize)>,
@@ -68,8 +74,8 @@ pub struct Pair {
 
 impl Pair {
     /// Finds the binaries. The first program starts them.
-    pub fn new(mode: Mode) -> io::Result<Pair> {
-        Ok(Pair { mode, sides: mode.sides()?, running: None })
+    pub fn new(mode: Mode, immediate: bool) -> io::Result<Pair> {
+        Ok(Pair { mode, immediate, sides: mode.sides()?, running: None })
     }
 
     /// Runs a program. A server that dies or hangs is a difference; one that does not start, an error.
@@ -81,7 +87,8 @@ impl Pair {
             }
         };
 
-        let mut lockstep = Lockstep { mode: self.mode, pace, run: Run::default() };
+        let mut lockstep =
+            Lockstep { mode: self.mode, immediate: self.immediate, pace, run: Run::default() };
         let result = lockstep.program(&mut servers, tenant, program);
         let mut run = lockstep.run;
         if let Err(error) = result {
@@ -100,6 +107,7 @@ impl Pair {
 /// A run that is under way.
 struct Lockstep {
     mode: Mode,
+    immediate: bool,
     pace: Pace,
     run: Run,
 }
@@ -111,12 +119,14 @@ impl Lockstep {
         tenant: usize,
         program: &Program,
     ) -> io::Result<()> {
+        let normaliser = || Normaliser::new(self.mode, self.immediate, tenant);
         let [left, right] =
-            servers.each_mut().map(|it| Session::open(it, tenant, self.mode, program));
+            servers.each_mut().map(|it| Session::open(it, tenant, normaliser(), program));
         let mut sessions = [left?, right?];
         let mut verdict = Verdict::default();
         for (index, step) in program.steps.iter().enumerate() {
-            self.take(&mut sessions, step)?;
+            let first_reads = self.take(&mut sessions, step)?;
+            sleep(self.pace.rest + Duration::from_millis(step.wait_ms));
             verdict = self.settle(&mut sessions, &program.steps[..index], step, &verdict)?;
             self.run.deliberate.extend(verdict.explained.iter().map(|(_, entry)| entry.sentence));
             self.run.differences.extend(verdict.difference.take());
@@ -124,16 +134,37 @@ impl Lockstep {
                 self.run.divergence = verdict.divergence;
                 break;
             }
+
+            if let Some(first) = first_reads {
+                let settled = [sessions[0].read_as_client()?, sessions[1].read_as_client()?];
+                let stale = StaleReads::new(step, &first, &settled);
+                self.run.differences.extend(stale.difference(self.mode, index + 1));
+                self.run.stale_reads.push(stale);
+            }
         }
         sessions.into_iter().try_for_each(Session::close)
     }
 
-    fn take(&self, sessions: &mut [Session; 2], step: &Step) -> io::Result<()> {
+    /// Takes a step on both sides. Returns their immediate reads, if there are any.
+    fn take(&self, sessions: &mut [Session; 2], step: &Step) -> io::Result<Option<[Value; 2]>> {
+        if self.immediate && step.is_complete_at_reply() {
+            // The sides take turns, or the faster side could catch up while the slower side replies.
+            let mut reads = Vec::new();
+            for session in sessions {
+                session.begin(step)?;
+                if session.await_reply(step, Instant::now(), self.pace)? {
+                    reads.push(session.read_as_client()?);
+                }
+            }
+            return Ok(reads.try_into().ok());
+        }
+
         sessions.iter_mut().try_for_each(|session| session.begin(step))?;
         let start = Instant::now();
-        sessions.iter_mut().try_for_each(|session| session.await_reply(step, start, self.pace))?;
-        sleep(self.pace.rest + Duration::from_millis(step.wait_ms));
-        Ok(())
+        for session in sessions {
+            session.await_reply(step, start, self.pace)?;
+        }
+        Ok(None)
     }
 
     /// Polls both sides until they agree, or more time cannot help.

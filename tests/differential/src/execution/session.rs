@@ -15,7 +15,6 @@ use super::servers::Servers;
 use super::wire::{Message, Wire};
 use super::{Pace, backup};
 use crate::comparison::Normaliser;
-use crate::mode::Mode;
 use crate::programs::{Action, Program, Step, User};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -55,7 +54,7 @@ impl<'a> Session<'a> {
     pub fn open(
         servers: &'a mut Servers,
         tenant: usize,
-        mode: Mode,
+        normaliser: Normaliser,
         program: &Program,
     ) -> io::Result<Self> {
         let users = program.steps.iter().map(|step| step.by).chain([User::Owner]).collect();
@@ -64,7 +63,7 @@ impl<'a> Session<'a> {
             servers,
             tenant,
             requests: Requests::default(),
-            normaliser: Normaliser::new(mode, tenant),
+            normaliser,
             number: 0,
             awaited: None,
             received: json!({}),
@@ -100,16 +99,27 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Waits for the first reply to a step that began at `start`.
-    pub fn await_reply(&mut self, step: &Step, start: Instant, pace: Pace) -> io::Result<()> {
+    /// Waits for the first reply to a step that began at `start`. Returns whether a reply came.
+    pub fn await_reply(&mut self, step: &Step, start: Instant, pace: Pace) -> io::Result<bool> {
         let wire = self.clients.of(step.by);
         let (reply, timeout) = match &self.awaited {
             Some((reply, Answer::Certain)) => (reply, 3 * pace.patience),
             Some((reply, Answer::Likely)) => (reply, pace.patience / 3),
-            Some((_, Answer::Deliveries)) | None => return wire.barrier(),
+            Some((_, Answer::Deliveries)) | None => return wire.barrier().map(|()| false),
         };
         let is_reply = |message: &Message| message.subject == *reply || message.sid == "-ERR";
-        wire.wait_for(is_reply, start + timeout).map(drop)
+        Ok(wire.wait_for(is_reply, start + timeout)?.is_some())
+    }
+
+    /// Returns what a client reads through the API now, by call.
+    pub fn read_as_client(&mut self) -> io::Result<Value> {
+        let mut replies = json!({});
+        for (call, mut reply) in inspection::client_reads(&mut self.clients.observer)? {
+            // Each request has another inbox.
+            reply.subject.clear();
+            replies[call] = self.normaliser.message(&reply, reply.body());
+        }
+        Ok(replies)
     }
 
     /// Returns the messages of the current step that have been read.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// A server that takes longer for a PONG or for the rest of a message hangs.
 const HANG: Duration = Duration::from_secs(30);
 /// How long [`Wire::request`] waits. It exceeds the waits that servers have for an election.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A message as it arrived. An `-ERR` is one too, with that as its `sid`.
 #[derive(Default)]
@@ -89,10 +89,7 @@ impl Wire {
         count: usize,
         timeout: Duration,
     ) -> io::Result<Vec<Value>> {
-        self.requests += 1;
-        let reply = format!("inbox.{}.request.{}", self.name, self.requests);
-        self.publish(subject, &reply, "", payload)?;
-
+        let reply = self.send_request(subject, payload)?;
         let deadline = Instant::now() + timeout;
         let mut bodies = Vec::new();
         while bodies.len() < count
@@ -101,6 +98,14 @@ impl Wire {
             bodies.push(message.body());
         }
         Ok(bodies)
+    }
+
+    /// Sends a request, and returns its reply subject.
+    pub fn send_request(&mut self, subject: &str, payload: &[u8]) -> io::Result<String> {
+        self.requests += 1;
+        let reply = format!("inbox.{}.request.{}", self.name, self.requests);
+        self.publish(subject, &reply, "", payload)?;
+        Ok(reply)
     }
 
     /// Takes the next message on a subject, if one arrives in time.

@@ -128,6 +128,14 @@ impl Step {
         matches!(self.call(), "restart" | "backup" | "CONSUMER.LEADER.STEPDOWN")
     }
 
+    /// Returns whether a reply confirms the whole step. Timers, elections and an account's purge
+    /// continue after the reply, and the first reply in a fast batch only sets the flow.
+    pub fn is_complete_at_reply(&self) -> bool {
+        let continues =
+            ["STEPDOWN", "ACCOUNT.", "(fast)"].iter().any(|word| self.call().contains(word));
+        self.wait_ms == 0 && !continues
+    }
+
     /// Returns the configuration, body or headers that the step sends.
     pub fn fields(&self) -> Option<&Fields> {
         match &self.action {
