@@ -104,6 +104,9 @@ fn replay(options: &Options, file: &Path) -> io::Result<bool> {
     for sentence in &run.deliberate {
         println!("deliberate: {sentence}");
     }
+    for sentence in &run.recreations {
+        println!("recreated a consumer after: {sentence}");
+    }
     if let Some(divergence) = &run.divergence {
         println!("ended by: {}\n{}", divergence.cause, divergence.difference);
     }

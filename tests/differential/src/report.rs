@@ -17,10 +17,13 @@ type Groups = BTreeMap<String, BTreeSet<u64>>;
 pub struct Report {
     programs: usize,
     finished_programs: usize,
+    /// The finished programs in which a consumer was recreated.
+    repaired_programs: usize,
     generated_steps: usize,
     compared_steps: usize,
     coverage: Coverage,
     deliberate: Groups,
+    recreations: Groups,
     /// The programs that ended early, each under one cause.
     ended: Groups,
     unrepeated: Groups,
@@ -43,9 +46,15 @@ impl Report {
         for sentence in &run.deliberate {
             add(&mut self.deliberate, sentence, seed);
         }
+        for sentence in &run.recreations {
+            add(&mut self.recreations, sentence, seed);
+        }
         match &run.divergence {
             Some(divergence) => add(&mut self.ended, divergence.cause, seed),
-            None => self.finished_programs += 1,
+            None => {
+                self.finished_programs += 1;
+                self.repaired_programs += usize::from(!run.recreations.is_empty());
+            }
         }
     }
 
@@ -106,6 +115,7 @@ impl fmt::Display for Report {
         }
         for (title, groups) in [
             ("deliberate", &self.deliberate),
+            ("recreated a consumer after", &self.recreations),
             ("ended by", &self.ended),
             ("did not repeat", &self.unrepeated),
             ("DIFFERENT", &self.confirmed),
@@ -120,6 +130,7 @@ impl fmt::Display for Report {
         let Report { programs, finished_programs, compared_steps, generated_steps, .. } = self;
         let percent = 100 * finished_programs / programs.max(&1);
         write!(out, "{finished_programs} of {programs} programs ran to their end ({percent} %), ")?;
+        write!(out, "{} of them with a recreated consumer, ", self.repaired_programs)?;
         write!(out, "{compared_steps} of {generated_steps} steps compared, ")?;
         write!(out, "{} kinds of difference", self.confirmed.len())
     }

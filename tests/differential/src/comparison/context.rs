@@ -9,9 +9,11 @@ use serde_json::Value;
 pub struct Context<'a> {
     pub mode: Mode,
     pub step: &'a Step,
+    /// The step's number in the program, from 1. A repair has the number of the step before it.
+    pub number: usize,
     pub left: &'a Value,
     pub right: &'a Value,
-    /// The steps before this one.
+    /// The steps before this one, including those of repairs.
     pub earlier: &'a [Step],
     /// What the left side showed after each earlier step.
     pub history: &'a [Value],
@@ -81,11 +83,25 @@ impl Context<'_> {
         self.history.last()?.pointer(&format!("/{}", at.path))
     }
 
-    /// Returns whether the left side's reply about a consumer agrees with the right side's state.
-    pub(super) fn replies_with_right_state(&self, at: &Mismatch) -> bool {
+    /// Returns whether the left side's reply about a consumer agrees with that side's state before
+    /// or after the step.
+    pub(super) fn replies_with_own_state(&self, at: &Mismatch) -> bool {
         let Action::Consumer { on, .. } = &self.step.action else { return false };
-        let field = at.path.trim_start_matches("reply/0/body");
-        self.right["state"][on].pointer(field) == at.left.as_ref()
+        let parts = at.path.split_once("/body").or(at.path.split_once("/response"));
+        let Some((_, field)) = parts else { return false };
+        let mut states = self.history.last().into_iter().chain([self.left]);
+        states.any(|seen| seen["state"][on].pointer(field) == at.left.as_ref())
+    }
+
+    /// Returns whether the step is the first to update its consumer since the consumer was loaded.
+    pub(super) fn is_first_update_since_reload(&self) -> bool {
+        let Action::Consumer { on, .. } = &self.step.action else { return false };
+        let Some(reload) = self.earlier.iter().rposition(Step::reloads) else { return false };
+        self.earlier.iter().zip(self.history).skip(reload).all(|(step, seen)| {
+            let configures =
+                matches!(&step.action, Action::Consumer { on: other, .. } if other == on);
+            seen["state"][on].is_object() && !(configures && has_config(seen))
+        })
     }
 
     /// Returns whether the left side's delivery counts as pending just what the step delivered
@@ -306,7 +322,7 @@ impl Context<'_> {
     }
 
     /// Returns the steps so far, each with what the left side showed after it.
-    fn observed_steps(&self) -> impl Iterator<Item = (&Step, &Value)> {
+    pub(super) fn observed_steps(&self) -> impl Iterator<Item = (&Step, &Value)> {
         self.steps().zip(self.history.iter().chain([self.left]))
     }
 
@@ -317,6 +333,11 @@ impl Context<'_> {
         let configs = own.map(|(_, it)| &it["reply"][0]["body"]["config"]);
         configs.filter(|config| config["name"].as_str().is_some_and(&is_wanted)).collect()
     }
+}
+
+/// Returns whether a step's reply shows the configuration of a stream or consumer.
+pub(super) fn has_config(observation: &Value) -> bool {
+    observation["reply"][0]["body"]["config"].is_object()
 }
 
 /// Returns the parsed reply subjects of a step's deliveries.

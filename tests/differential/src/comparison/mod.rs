@@ -4,12 +4,14 @@ mod context;
 mod deliberate;
 mod normalise;
 mod redeliveries;
+mod repair;
 #[cfg(test)]
 mod rule_tests;
 mod stale_reads;
 
 pub use context::Context;
 pub use normalise::Normaliser;
+pub use repair::Repair;
 pub use stale_reads::StaleReads;
 
 use crate::programs::Step;
@@ -35,13 +37,15 @@ pub struct Verdict {
     pub is_final: bool,
     /// Set if the sides hold different things, so that later steps would only show consequences.
     pub divergence: Option<Divergence>,
+    /// How the program can continue after a deliberate difference.
+    pub repair: Option<Repair>,
 }
 
-/// Why a program ends early.
+/// How the sides came to hold different things.
 pub struct Divergence {
     /// The sentence of the deliberate difference, or [`UNEXPLAINED`].
     pub cause: &'static str,
-    /// All places that differ, including the explained places.
+    /// The places in which the sides have diverged.
     pub difference: Difference,
 }
 
@@ -72,24 +76,31 @@ pub fn judge(context: &Context, previous: &Verdict) -> Verdict {
         compare(part, context.left.get(part), context.right.get(part), &mut mismatches);
     }
 
-    let all = Difference::of_step(context, mismatches.clone());
     let mut explained = Vec::new();
     mismatches.retain(|mismatch| {
         let entry = deliberate::explain(context, mismatch, &previous.explained);
         explained.extend(entry.map(|entry| (mismatch.path.clone(), entry)));
-        entry.is_none()
+        entry.is_none_or(|entry| entry.effect == Effect::Diverges)
     });
-    let diverge = |cause| all.map(|difference| Divergence { cause, difference });
-    if let Some((_, entry)) = explained.iter().find(|(_, entry)| entry.effect == Effect::Diverges) {
+    let rule_with =
+        |effect| explained.iter().map(|(_, entry)| *entry).find(|entry| entry.effect == effect);
+    let difference = Difference::of_step(context, mismatches.clone());
+    let diverge = |cause| difference.clone().map(|difference| Divergence { cause, difference });
+    if let Some(entry) = rule_with(Effect::Diverges) {
         let divergence = diverge(entry.sentence);
-        return Verdict { difference: None, explained, is_final: false, divergence };
+        let repair = repair::recreation(context, &mismatches);
+        return Verdict { difference: None, explained, is_final: false, divergence, repair };
     }
 
     let is_final = mismatches.iter().all(Mismatch::is_within_message);
-    let has_diverged = mismatches.iter().any(Mismatch::is_lasting);
-    let divergence = if has_diverged { diverge(UNEXPLAINED) } else { None };
-    let difference = Difference::of_step(context, mismatches);
-    Verdict { difference, explained, is_final, divergence }
+    let mut divergence = None;
+    let mut repair = None;
+    if mismatches.iter().any(Mismatch::is_lasting) {
+        divergence = diverge(UNEXPLAINED);
+    } else if rule_with(Effect::Misinforms).is_some() {
+        repair = context.step.target().map(|consumer| Repair::Reread(consumer.into()));
+    }
+    Verdict { difference, explained, is_final, divergence, repair }
 }
 
 fn compare(path: &str, left: Option<&Value>, right: Option<&Value>, found: &mut Vec<Mismatch>) {
@@ -181,9 +192,15 @@ impl Mismatch {
             || (self.path.starts_with("events/ADVISORY.API") && depth > 3)
     }
 
+    fn is_state(&self) -> bool {
+        self.path.starts_with("state") || self.path.starts_with("neighbour")
+    }
+
     fn is_lasting(&self) -> bool {
-        let is_state = self.path.starts_with("state") || self.path.starts_with("neighbour");
-        is_state || self.path.ends_with("/error") || self.has("/config/") || self.has("messages/")
+        self.is_state()
+            || self.path.ends_with("/error")
+            || self.has("/config/")
+            || self.has("messages/")
     }
 
     /// Returns the path without names and numbers, and the errors that are at it.
@@ -210,7 +227,7 @@ impl Difference {
     /// Describes the mismatches of a step, if there are any.
     fn of_step(context: &Context, mismatches: Vec<Mismatch>) -> Option<Difference> {
         let signature = format!("{}: {}", context.step.call(), mismatches.first()?.kind());
-        Some(Difference { step: context.earlier.len() + 1, signature, mismatches, logs: None })
+        Some(Difference { step: context.number, signature, mismatches, logs: None })
     }
 
     /// Describes a server that died or hung in the last of `steps`.
@@ -257,6 +274,7 @@ mod tests {
         let context = Context {
             mode: Mode::Go,
             step: &step,
+            number: 1,
             left: &left,
             right: &right,
             earlier: &[],

@@ -1,6 +1,6 @@
 //! A deliberate difference is recognised after its cause, and not otherwise.
 
-use super::{Context, Verdict, judge};
+use super::{Context, Repair, Verdict, judge};
 use crate::mode::Mode;
 use crate::programs::Step;
 use serde_json::{Value, json};
@@ -42,12 +42,17 @@ impl History {
 
     /// Returns whether the right side may show this number after the last step.
     fn allows(&self, mode: Mode, path: &str, number: u64) -> bool {
-        let other = self.clone().with(path, json!(number));
+        self.verdict(mode, &self.clone().with(path, json!(number))).difference.is_none()
+    }
+
+    /// Judges the last step, with `other` as the right side.
+    fn verdict(&self, mode: Mode, other: &History) -> Verdict {
         let right = other.seen.last().expect("a step");
         let (step, earlier) = self.steps.split_last().expect("a step");
         let (left, history) = self.seen.split_last().expect("a step");
-        let context = Context { mode, step, left, right, earlier, history };
-        judge(&context, &Verdict::default()).difference.is_none()
+        let context =
+            Context { mode, step, number: self.steps.len(), left, right, earlier, history };
+        judge(&context, &Verdict::default())
     }
 }
 
@@ -75,6 +80,44 @@ fn interest() -> Value {
 
 fn position(sequence: u64) -> Value {
     json!({"delivered": {"stream_seq": sequence}, "num_pending": 4 - sequence})
+}
+
+/// Adds a successful request for the consumer `A.C`.
+fn configure(history: History, action: &str) -> History {
+    let request = json!({"call": "CONSUMER.CREATE", "on": "A.C", "config": {}, "request": {"action": action}});
+    history
+        .then(json!({"consumer": request}))
+        .with("reply", json!([{"body": {"config": {"name": "C"}}}]))
+}
+
+#[test]
+fn a_consumer_is_recreated_only_if_it_alone_has_diverged_deliberately() {
+    let created = configure(History::new(json!({}), json!({})), "create");
+    let creation = created.steps.last().expect("a step").clone();
+    let delivered = "state/A.C/delivered/consumer_seq";
+    let ours = configure(created, "update").then(api("STREAM.PURGE")).with(delivered, json!(2));
+    let repair = |theirs: History| ours.verdict(Mode::Go, &theirs).repair;
+
+    let stalled = || ours.clone().with(delivered, json!(1));
+    assert_eq!(repair(stalled()), Some(Repair::Recreate { consumer: "A.C".into(), creation }));
+    assert_eq!(repair(stalled().with(MESSAGES, json!(3))), None);
+    assert_eq!(repair(stalled().with("state/A.D", position(1))), None);
+    assert_eq!(repair(ours.clone().with(delivered, json!(3))), None);
+}
+
+#[test]
+fn an_outdated_reply_explains_neither_a_state_nor_the_second_update() {
+    let reply = json!([{"body": {"config": {"name": "C", "max_deliver": 2}}}]);
+    let outdated = |ours: &History| ours.clone().with("reply", reply.clone());
+    let first = configure(History::new(json!({}), json!({})).then(restart()), "update");
+    let verdict = first.verdict(Mode::Go, &outdated(&first));
+    assert!(verdict.difference.is_none() && verdict.divergence.is_none());
+    assert_eq!(verdict.repair, Some(Repair::Reread("A.C".into())));
+
+    let wrong_state = outdated(&first).with("state/A.C/num_pending", json!(1));
+    assert!(first.verdict(Mode::Go, &wrong_state).difference.is_some());
+    let second = configure(first, "update");
+    assert!(second.verdict(Mode::Go, &outdated(&second)).difference.is_some());
 }
 
 #[test]
@@ -229,8 +272,15 @@ fn a_repeated_audit_does_not_hide_a_wrong_one_of_the_step_down() {
     ] {
         let left = &json!({"events": {"ADVISORY.API": audits}});
         let right = &json!({"events": {"ADVISORY.API": [own]}});
-        let context =
-            Context { mode: Mode::GoCluster, step: &step, left, right, earlier: &[], history: &[] };
+        let context = Context {
+            mode: Mode::GoCluster,
+            step: &step,
+            number: 1,
+            left,
+            right,
+            earlier: &[],
+            history: &[],
+        };
         assert_eq!(judge(&context, &Verdict::default()).difference.is_none(), is_allowed, "{left}");
     }
 }

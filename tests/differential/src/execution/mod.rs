@@ -14,7 +14,7 @@ mod wire;
 pub use wire::Message;
 
 use crate::comparison::{
-    self, Context, Difference, Divergence, Normaliser, StaleReads, UNEXPLAINED, Verdict,
+    self, Context, Difference, Divergence, Normaliser, Repair, StaleReads, UNEXPLAINED, Verdict,
 };
 use crate::mode::{Mode, Side};
 use crate::programs::{Action, Program, Step};
@@ -57,6 +57,8 @@ pub struct Run {
     pub differences: Vec<Difference>,
     /// The sentences of docs/compatibility.md that explained other differences.
     pub deliberate: BTreeSet<&'static str>,
+    /// The sentences of the divergences after which a consumer was recreated.
+    pub recreations: BTreeSet<&'static str>,
     /// The stale reads of each step that was followed by immediate reads.
     pub stale_reads: Vec<StaleReads>,
     /// Why the program ended before all its steps were compared.
@@ -87,12 +89,19 @@ impl Pair {
             }
         };
 
-        let mut lockstep =
-            Lockstep { mode: self.mode, immediate: self.immediate, pace, run: Run::default() };
+        let mut lockstep = Lockstep {
+            mode: self.mode,
+            immediate: self.immediate,
+            pace,
+            number: 0,
+            earlier: Vec::new(),
+            history: Vec::new(),
+            run: Run::default(),
+        };
         let result = lockstep.program(&mut servers, tenant, program);
         let mut run = lockstep.run;
         if let Err(error) = result {
-            let steps = &program.steps[..program.steps.len().min(run.observations.len() + 1)];
+            let steps = &program.steps[..lockstep.number];
             let logs = servers.each_ref().map(Servers::last_logs);
             let difference = Difference::of_failure(steps, &error, logs);
             run.differences.push(difference.clone());
@@ -109,6 +118,12 @@ struct Lockstep {
     mode: Mode,
     immediate: bool,
     pace: Pace,
+    /// The number of the program's current step, from 1.
+    number: usize,
+    /// The steps so far, including those of repairs.
+    earlier: Vec<Step>,
+    /// What the left side showed after each of the `earlier` steps.
+    history: Vec<Value>,
     run: Run,
 }
 
@@ -124,25 +139,71 @@ impl Lockstep {
             servers.each_mut().map(|it| Session::open(it, tenant, normaliser(), program));
         let mut sessions = [left?, right?];
         let mut verdict = Verdict::default();
-        for (index, step) in program.steps.iter().enumerate() {
-            let first_reads = self.take(&mut sessions, step)?;
-            sleep(self.pace.rest + Duration::from_millis(step.wait_ms));
-            verdict = self.settle(&mut sessions, &program.steps[..index], step, &verdict)?;
-            self.run.deliberate.extend(verdict.explained.iter().map(|(_, entry)| entry.sentence));
-            self.run.differences.extend(verdict.difference.take());
+        for step in &program.steps {
+            self.number += 1;
+            verdict = self.compare(&mut sessions, step, &verdict)?;
+            self.run.observations.extend(self.history.last().cloned());
+            verdict = self.repair(&mut sessions, verdict)?;
             if verdict.divergence.is_some() {
                 self.run.divergence = verdict.divergence;
                 break;
             }
-
-            if let Some(first) = first_reads {
-                let settled = [sessions[0].read_as_client()?, sessions[1].read_as_client()?];
-                let stale = StaleReads::new(step, &first, &settled);
-                self.run.differences.extend(stale.difference(self.mode, index + 1));
-                self.run.stale_reads.push(stale);
-            }
         }
         sessions.into_iter().try_for_each(Session::close)
+    }
+
+    /// Takes a step on both sides, and records how they differ.
+    fn compare(
+        &mut self,
+        sessions: &mut [Session; 2],
+        step: &Step,
+        previous: &Verdict,
+    ) -> io::Result<Verdict> {
+        let first_reads = self.take(sessions, step)?;
+        // Reading every replica changes leaders, so only its result is compared.
+        let mut verdict = self.settle(sessions, step, previous, |session| match step.action {
+            Action::ReadAll => Ok(session.received().clone()),
+            _ => session.observe(),
+        })?;
+        self.run.deliberate.extend(verdict.explained.iter().map(|(_, entry)| entry.sentence));
+        self.run.differences.extend(verdict.difference.take());
+
+        if let Some(first) = first_reads
+            && verdict.divergence.is_none()
+        {
+            let settled = [sessions[0].read_as_client()?, sessions[1].read_as_client()?];
+            let stale = StaleReads::new(step, &first, &settled);
+            self.run.differences.extend(stale.difference(self.mode, self.number));
+            self.run.stale_reads.push(stale);
+        }
+        Ok(verdict)
+    }
+
+    /// Carries out the repair that a verdict asks for, and returns the verdict that holds afterwards.
+    fn repair(&mut self, sessions: &mut [Session; 2], verdict: Verdict) -> io::Result<Verdict> {
+        match &verdict.repair {
+            None => Ok(verdict),
+            Some(Repair::Reread(consumer)) => {
+                self.compare(sessions, &Step::api("CONSUMER.INFO", consumer), &verdict)
+            }
+            Some(Repair::Recreate { consumer, creation }) => {
+                let deletion = Step::api("CONSUMER.DELETE", consumer);
+                self.take(sessions, &deletion)?;
+                let deleted = self.settle(sessions, &deletion, &verdict, |session| {
+                    // The deletion ends the waiting pull requests, which may differ.
+                    let mut observation = session.observe()?;
+                    observation["messages"].take();
+                    Ok(observation)
+                })?;
+                if deleted.divergence.is_some() {
+                    return Ok(verdict);
+                }
+
+                sessions.iter_mut().for_each(|session| session.forget(consumer));
+                self.run.recreations.extend(verdict.divergence.as_ref().map(|it| it.cause));
+                self.compare(sessions, creation, &deleted)
+            }
+        }
     }
 
     /// Takes a step on both sides. Returns their immediate reads, if there are any.
@@ -171,28 +232,31 @@ impl Lockstep {
     fn settle(
         &mut self,
         sessions: &mut [Session; 2],
-        earlier: &[Step],
         step: &Step,
         previous: &Verdict,
+        observe: impl Fn(&mut Session) -> io::Result<Value>,
     ) -> io::Result<Verdict> {
-        // Reading every replica changes leaders, so only its result is compared.
-        let observe = |session: &mut Session| match step.action {
-            Action::ReadAll => Ok(session.received().clone()),
-            _ => session.observe(),
-        };
+        sleep(self.pace.rest + Duration::from_millis(step.wait_ms));
         let start = Instant::now();
         loop {
             // The last look begins after patience has ended, however long a look takes.
             let waited = start.elapsed();
             let left = observe(&mut sessions[0])?;
             let right = observe(&mut sessions[1])?;
-            let history = &self.run.observations;
-            let context =
-                Context { mode: self.mode, earlier, history, step, left: &left, right: &right };
+            let context = Context {
+                mode: self.mode,
+                earlier: &self.earlier,
+                history: &self.history,
+                step,
+                number: self.number,
+                left: &left,
+                right: &right,
+            };
             let verdict = comparison::judge(&context, previous);
 
             if verdict.is_final || waited >= self.pace.patience {
-                self.run.observations.push(left);
+                self.earlier.push(step.clone());
+                self.history.push(left);
                 return Ok(verdict);
             }
             sleep((2 * start.elapsed()).min(self.pace.patience - waited));

@@ -58,6 +58,13 @@ impl Requests {
         }
     }
 
+    /// Forgets what a deleted consumer, such as `A.C`, has told the clients.
+    pub fn forget(&mut self, consumer: &str) {
+        self.deliveries.retain(|(_, name, ..)| consumer.strip_prefix("A.") != Some(name));
+        self.configs.remove(consumer);
+        self.pin.clear();
+    }
+
     /// Returns the message of a step, if it has one. An acknowledgement needs a delivery.
     pub fn of(&self, step: &Step, side: &Side) -> Option<Request> {
         match &step.action {

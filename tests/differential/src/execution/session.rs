@@ -141,6 +141,11 @@ impl<'a> Session<'a> {
         Ok(observation)
     }
 
+    /// Keeps later steps from using the deliveries of a deleted consumer, which may have differed.
+    pub fn forget(&mut self, consumer: &str) {
+        self.requests.forget(consumer);
+    }
+
     /// Deletes the program's streams, so that they do not slow down later programs.
     pub fn close(mut self) -> io::Result<()> {
         for wire in self.clients.owners() {

@@ -93,6 +93,22 @@ pub enum Action {
 }
 
 impl Step {
+    /// Makes an API request of the owner, without a body.
+    pub fn api(call: &str, on: &str) -> Step {
+        let action = Action::Api { call: call.into(), on: on.into(), body: Fields::new() };
+        Step { action, by: User::Owner, wait_ms: 0 }
+    }
+
+    /// Returns the names in the subject of an API request, such as `A.C`.
+    pub fn target(&self) -> Option<&str> {
+        match &self.action {
+            Action::Stream { on, .. } | Action::Consumer { on, .. } | Action::Api { on, .. } => {
+                Some(on)
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the kind of the step, without names and values.
     pub fn call(&self) -> &str {
         match &self.action {

@@ -3,6 +3,7 @@
 
 mod cluster;
 
+use super::context::has_config;
 use super::redeliveries::ends_any_pull_by_size;
 use super::{Context, Mismatch};
 use crate::mode::Mode;
@@ -25,14 +26,18 @@ pub enum Effect {
     Shows,
     /// Only this value of the state differs, and it may until the sides agree on it again.
     Lasts,
-    /// The sides now hold different things, and the program ends.
+    /// Only this reply about a consumer differs. The clients base later updates on the reply, so
+    /// they request the consumer's info, which is compared in full.
+    Misinforms,
+    /// The sides now hold different things. The program ends, unless only one consumer differs and
+    /// can be recreated.
     Diverges,
 }
 
 const WITH_GO: &[Mode] = &[Mode::Go, Mode::GoCluster];
 const ALL: &[Mode] = &[Mode::Go, Mode::GoCluster, Mode::Replicas, Mode::Storage];
 /// The consumers that get messages.
-const CONSUMERS: [&str; 3] = ["A.C", "A.D", "A.P"];
+pub(super) const CONSUMERS: [&str; 3] = ["A.C", "A.D", "A.P"];
 
 const TABLE: &[Deliberate] = &[
     Deliberate {
@@ -988,14 +993,13 @@ const TABLE: &[Deliberate] = &[
     },
     Deliberate {
         sentence: "The reply to a consumer's first update after a restart or restore is current",
-        effect: Effect::Diverges,
+        effect: Effect::Misinforms,
         modes: WITH_GO,
         applies: |cx, at| {
-            cx.creates_consumer()
-                && at.has("reply/0/body/")
-                && !at.has("error")
-                && (!at.is_position() || cx.replies_with_right_state(at))
-                && cx.steps().any(Step::reloads)
+            at.is_in_reply()
+                && [cx.left, cx.right].into_iter().all(has_config)
+                && cx.is_first_update_since_reload()
+                && (!at.is_position() || cx.replies_with_own_state(at))
         },
     },
     Deliberate {
@@ -1102,12 +1106,26 @@ const TABLE: &[Deliberate] = &[
     },
     Deliberate {
         sentence: "A wrong `Nats-Expected-Last-Msg-Id` is an error of its fast batch",
-        effect: Effect::Diverges,
+        effect: Effect::Shows,
         modes: WITH_GO,
         applies: |cx, at| {
             cx.is("publish (fast)")
-                && at.has("reply")
-                && cx.steps().rev().take(2).any(|step| step.sends("Nats-Expected-Last-Msg-Id"))
+                && at.path.starts_with("reply/")
+                && [cx.left, cx.right].into_iter().all(has_wrong_last_id)
+        },
+    },
+    Deliberate {
+        sentence: "The Go server replies as to a single publish, and goes on",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let Some(batch) = fast_batch(cx.step) else { return false };
+            let mut earlier = cx.earlier.iter().zip(cx.history);
+            at.path.starts_with("reply")
+                && (has_wrong_last_id(cx.left)
+                    || earlier.any(|(step, seen)| {
+                        fast_batch(step) == Some(batch) && has_wrong_last_id(seen)
+                    }))
         },
     },
     Deliberate {
@@ -1119,8 +1137,10 @@ const TABLE: &[Deliberate] = &[
                 && at.path == "reply/0/body/msgs"
                 && at.right == Some(1.into())
                 && cx
-                    .errors_of("publish (fast)", "Nats-Expected-Last-Msg-Id")
-                    .any(|code| code == 10070)
+                    .earlier
+                    .iter()
+                    .zip(cx.history)
+                    .any(|(step, seen)| fast_batch(step).is_some() && has_wrong_last_id(seen))
         },
     },
     Deliberate {
@@ -1229,6 +1249,18 @@ fn is_same_value(place: &str, path: &str) -> bool {
 /// Returns whether the step's pull request ended at a message that was too large for it.
 fn exceeds_max_bytes(observation: &Value) -> bool {
     observation["reply"].to_string().contains("Exceeds MaxBytes")
+}
+
+/// Returns whether a reply to the step refuses its `Nats-Expected-Last-Msg-Id`.
+fn has_wrong_last_id(observation: &Value) -> bool {
+    let mut replies = observation["reply"].as_array().into_iter().flatten();
+    replies.any(|reply| reply["body"]["error"]["err_code"] == 10070)
+}
+
+/// Returns the id of the fast batch that a step belongs to.
+fn fast_batch(step: &Step) -> Option<&str> {
+    let Action::Publish { fast, .. } = &step.action else { return None };
+    fast.split('.').nth(1)
 }
 
 fn filters(config: &Value) -> &Value {
