@@ -185,6 +185,24 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "An unacknowledged message that a purge leaves stays pending",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            // A delayed NAK makes the Go server check its pending messages.
+            let is_delayed_nak =
+                matches!(&cx.step.action, Action::Ack { body, .. } if body.starts_with("-NAK "));
+            let [ours, theirs] = [cx.left, cx.right]
+                .map(|side| side["state"][at.asset()]["ack_floor"]["stream_seq"].as_u64());
+            is_delayed_nak
+                && at.has("num_ack_pending")
+                && at.is_left_ahead()
+                && cx.previous(at) == at.left.as_ref()
+                && theirs > ours
+                && cx.has_purged()
+        },
+    },
+    Deliberate {
         sentence: "A message past `max_deliver` that a purge leaves still counts",
         effect: Effect::Diverges,
         modes: WITH_GO,
