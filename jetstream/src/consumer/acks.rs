@@ -268,11 +268,12 @@ impl Consumer {
 
     /// Delivers a pending message again after `delay` nanoseconds.
     fn delay_redelivery(&mut self, stream: StreamSequence, delay: i64, now: Timestamp) {
+        let Some(wait) = self.ack_wait_of(stream) else { return };
         self.redelivery.remove(stream);
         let count = self.progress.redeliveries(stream).saturating_add(1);
-        let ack_wait = self.config().ack_wait;
-        // Shift the timestamp so that the ack wait expires after the delay.
-        let nanos = now.nanos().saturating_sub(ack_wait).saturating_add(delay);
+        // Shift the timestamp so that this delivery's ack wait, which depends on `backoff`, expires
+        // after the delay. The Go server shifts by the first delivery's ack wait.
+        let nanos = now.saturating_sub(wait).nanos().saturating_add(delay);
         // Time 0 would mark it as held.
         let timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
         let Some(pending) = self.progress.pending.set_time(stream, timestamp) else { return };

@@ -197,9 +197,20 @@ fn a_raised_max_deliver_holds_for_the_next_message() {
 
 #[test]
 fn the_delay_of_a_nak_holds_over_a_change_of_leader() {
+    assert_exact_nak_delays(&[]);
+}
+
+#[test]
+fn the_delay_of_a_nak_replaces_the_backoff_for_the_next_leader_too() {
+    assert_exact_nak_delays(&[1, 3, 6]);
+    assert_exact_nak_delays(&[6, 3, 1]);
+}
+
+fn assert_exact_nak_delays(backoff_seconds: &[i64]) {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 2 }));
     let inbox = cluster.subscribe(0, "pushed");
-    cluster.add_consumer(json!({ "deliver_subject": "pushed" }));
+    let backoff: Vec<_> = backoff_seconds.iter().map(|seconds| seconds * SECOND).collect();
+    cluster.add_consumer(json!({ "deliver_subject": "pushed", "backoff": backoff }));
     cluster.fill(0..1);
     let mut message = cluster.take(inbox).remove(0);
     for (nak, steps_down, delay) in [

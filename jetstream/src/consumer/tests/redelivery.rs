@@ -63,6 +63,32 @@ fn backoff_gives_each_redelivery_its_own_wait() {
     }
 }
 
+/// The difference between the current and the first backoff value used to be added to the delay.
+#[test]
+fn delay_of_a_nak_replaces_the_backoff() {
+    for backoff in [[20, 40, 70], [70, 40, 20]] {
+        // A stored state rounds times up to whole seconds.
+        for (restarts, tolerance_millis) in [(false, 2), (true, 1_002)] {
+            let backoff = Vec::from(backoff.map(|tenths| tenths * WAIT));
+            let mut fixture = Fixture::new(pull(|config| config.backoff = backoff.into()));
+            fixture.publish_many(1);
+            fixture.pull("r", "1");
+            for _ in 0..4 {
+                let got = fixture.take_got().pop().expect("a delivery");
+                fixture.respond(&got, "-NAK 2s");
+                if restarts {
+                    fixture = fixture.restarted();
+                }
+                fixture.pull("r", "1");
+                fixture.advance_millis(1_999);
+                assert!(fixture.got.is_empty());
+                fixture.advance_millis(tolerance_millis);
+                assert_eq!(fixture.got.len(), 1);
+            }
+        }
+    }
+}
+
 #[test]
 fn message_is_given_up_after_its_last_delivery() {
     let mut fixture = waiting(|config| config.max_deliver = 3);
