@@ -52,7 +52,7 @@ func (c *Cluster) Reserve(address *string) error {
 func (c *Cluster) Add(name, binary string) (*Node, error) {
 	n := &Node{Name: name, Binary: binary, Store: filepath.Join(c.Directory, name)}
 	c.Nodes = append(c.Nodes, n)
-	return n, errors.Join(c.Reserve(&n.ClientAddress), c.Reserve(&n.monitorAddress), c.Reserve(&n.routeAddress))
+	return n, errors.Join(c.Reserve(&n.ClientAddress), c.Reserve(&n.MonitorAddress), c.Reserve(&n.routeAddress))
 }
 
 // Mesh gives routes to the servers that were added so far. Each reaches each other one through a proxy of its own.

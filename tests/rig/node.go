@@ -32,20 +32,25 @@ jetstream {
 
 // Node is one server. A change of its fields takes effect at its next start.
 type Node struct {
-	Name, Binary, Store, ClientAddress string
+	Name, Binary, Store, ClientAddress, MonitorAddress string
 	// Further configuration: at the top level, and in the block `jetstream`.
 	Settings, JetStream string
+	// A complete configuration file, which replaces the generated one. It must use the addresses above.
+	Configuration string
 	// Without a Machine, the server's system calls go straight to the kernel.
 	Machine *Machine
 
-	monitorAddress, routeAddress string
-	process                      atomic.Pointer[os.Process]
-	ended                        chan error
+	routeAddress string
+	process      atomic.Pointer[os.Process]
+	ended        chan error
 }
 
 // Start starts the server, for the first time or again on the same store.
 func (n *Node) Start() error {
-	text := fmt.Appendf(nil, configuration, n.Name, n.ClientAddress, n.monitorAddress, n.Store, n.JetStream, n.Settings)
+	text := fmt.Appendf(nil, configuration, n.Name, n.ClientAddress, n.MonitorAddress, n.Store, n.JetStream, n.Settings)
+	if n.Configuration != "" {
+		text = []byte(n.Configuration)
+	}
 	if err := os.WriteFile(n.Store+".conf", text, 0o644); err != nil {
 		return err
 	}
@@ -126,7 +131,7 @@ func (n *Node) Kill() error {
 // Monitor returns a page of the monitoring port. Any status but 200 is an error.
 func (n *Node) Monitor(path string) ([]byte, error) {
 	monitor := http.Client{Timeout: 5 * time.Second}
-	reply, err := monitor.Get("http://" + n.monitorAddress + path)
+	reply, err := monitor.Get("http://" + n.MonitorAddress + path)
 	if err != nil {
 		return nil, err
 	}
