@@ -31,6 +31,7 @@ pub mod disk;
 pub mod gojson;
 pub mod guarantees;
 pub mod headers;
+pub mod intervention;
 pub mod metadata;
 mod overlaps;
 pub mod problem;

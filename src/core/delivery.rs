@@ -8,6 +8,7 @@
 //! Its tests need the kinds of connections, and are therefore one layer up, in
 //! `connections/tests.rs`.
 
+mod acknowledgements;
 mod conversions;
 mod encoding;
 mod fallback;
@@ -20,8 +21,9 @@ mod replies;
 mod routed_replies;
 mod subjects;
 
+pub(crate) use acknowledgements::reaches_consumer_leader;
 pub use owned::OwnedMessage;
-pub(crate) use subjects::{FORBIDDEN_MARK, reaches_consumer_leader};
+pub(crate) use subjects::FORBIDDEN_MARK;
 pub use subjects::{RoutedSubject, ShownSubject};
 
 use crate::core::account::{Account, TrafficBatch};
@@ -41,6 +43,7 @@ use links::{ForwardedTraffic, LinkTargets, add_expected_link, add_link, target};
 use parser::encode::decimal;
 use queues::{QueueLookups, device_with_room};
 use std::sync::Arc;
+use subjects::Listener;
 
 /// Payloads above this are staged as slices of the read block instead of being copied.
 /// Up to here one contiguous chunk makes fewer and larger writes than slices would.
@@ -117,7 +120,8 @@ pub struct Origin<'a> {
     /// A service import on this server has written its `Nats-Request-Info` header. Otherwise that
     /// header is whatever the publisher made up.
     pub identified: bool,
-    /// If it is a delivery: a leafnode on its way may not publish on the subject that it shows.
+    /// For a delivery: the sender may not publish on the shown subject, because a leafnode's
+    /// permissions or an import on the way do not cover that subject.
     pub shows_forbidden: bool,
     /// The client that sent it, if any; services of other accounts receive its details.
     pub client: Option<&'a Arc<ClientShared>>,
@@ -643,7 +647,7 @@ impl Fanout {
                         self.crossings = 0;
                     }
                     crosses = true;
-                    any |= self.serve_import(stager, sub, origin, message, &mut *share);
+                    any |= self.serve_import(stager, account, sub, origin, message, &mut *share);
                 }
             }
         }
@@ -737,7 +741,7 @@ impl Fanout {
                 self.serve_mqtt(stager, account, sub, &**receiver, origin, message, &mut *share)
             }
             Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {
-                self.serve_import(stager, sub, origin, message, &mut *share)
+                self.serve_import(stager, account, sub, origin, message, &mut *share)
             }
             Destination::Link(_) => false,
         };
@@ -782,6 +786,9 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
+        let concealed = message.concealed_from(Listener::Filter(sub.subject()), account, origin);
+        let message = concealed.as_ref().unwrap_or(message);
+
         let Some(mut tracer) = self.tracer.take() else {
             return receiver.serve(self, stager, account, sub, origin, message, share);
         };
@@ -820,6 +827,10 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
+        let account = endpoint.client.account();
+        let concealed = message.concealed_from(Listener::Internal(endpoint), account, origin);
+        let message = concealed.as_ref().unwrap_or(message);
+
         let result = match &mut self.tracer {
             None => endpoint.serve(stager, sub, origin, message, share),
             Some(tracer) => endpoint.serve_traced(stager, sub, origin, message, share, tracer),
@@ -870,6 +881,8 @@ impl Fanout {
         if self.drop_when_gated && client.egress.is_gated() {
             return false;
         }
+        let concealed = message.concealed_from(Listener::Filter(sub.subject()), account, origin);
+        let message = concealed.as_ref().unwrap_or(message);
         let traits = client.traits();
         if traits.holds_denied()
             && !client.passes_filter(message.shown_as(), sub.queue().unwrap_or_default())

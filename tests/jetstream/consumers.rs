@@ -160,4 +160,12 @@ fn a_delivery_through_a_service_import_forges_no_subject_and_no_acknowledgement(
         let line = deliver(stream, subject);
         assert!(line.contains("MSG in.A 2 ") && !line.contains("$JS.ACK"), "{stream}: {line}");
     }
+    // This subscriber cannot take the first delivery for a publish on `in.B`.
+    let line = exact.message().0;
+    assert!(line.contains("MSG in.B 2 $JS.ACK.FORGED.c."), "{line}");
+
+    server.wait_for_log(r#"(hidden_subject, account "V", subject "in.B"); import that subject"#);
+    server.wait_for_log(r#"(ack_collision, account "V", subject "$JS.ACK.BOTH.c."#);
+    let counts = serde_json::json!({ "hidden_subject": 1, "ack_collision": 1 });
+    assert_eq!(server.monitor("/varz")["interventions"], counts);
 }

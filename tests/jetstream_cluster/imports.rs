@@ -119,3 +119,79 @@ fn stream_imports_that_name_commands_reach_consumers_and_direct_gets_but_not_the
     }
     owner.wait_for("CONSUMER.INFO.S.c", json!({ "ack_floor": { "stream_seq": 3 } }));
 }
+
+/// Only the inbox prefix `_INBOX` was known to lead back, so the publish was never acknowledged.
+#[test]
+fn a_stream_acknowledges_an_imported_message_on_any_inbox_and_only_to_its_publisher() {
+    let shared = accounts(importing("V", &["app.inbox.>"]), importing("A", &["jobs", "path.*"]));
+    let (cluster, _port) = start(shared);
+    let mut owner = cluster.client_as(0, "v");
+    let mut config = stream(0, "S", &["jobs"]);
+    config["allow_batched"] = true.into();
+    owner.create_stream(config);
+    let mut bystander = cluster.client_as(0, "v");
+    bystander.subscribe("app.inbox.>");
+
+    for n in 0..3 {
+        let mut publisher = cluster.client_as(n, "a");
+        publisher.subscribe("app.inbox.>");
+        wait_for_path(&mut publisher, cluster.client_as(0, "v"), &format!("path.{n}"));
+        // The second reply subject commits a fast batch of one message.
+        for reply in ["app.inbox.1".to_owned(), format!("app.inbox.b{n}.0.fail.1.2.$FI")] {
+            publisher.send("jobs", &reply, &[], b"job");
+            let ack = std::iter::repeat_with(|| publisher.next_message())
+                .find(|message| message.subject == reply)
+                .expect("endless");
+            assert_eq!(ack.json()["stream"], "S", "via {n}: {}", ack.text());
+        }
+    }
+    owner.wait_for_messages("S", 6);
+    owner.send("app.inbox.end", "", &[], b"");
+    assert_eq!(bystander.next_message().subject, "app.inbox.end");
+}
+
+/// Each kind of import, with each kind of receiver on each kind of server.
+#[test]
+fn a_delivery_to_another_account_keeps_its_subject_unless_the_receiver_listens_on_that_subject() {
+    // A push consumer needs a literal subscription, so each deliver subject has an import.
+    let services = ["to0", "to1", "to2", "covered", "path.*"]
+        .map(|it| json!({ "service": { "account": "V", "subject": format!("service.{it}") } }));
+    let mut sender = importing("V", &[]);
+    sender["imports"] = json!(services);
+    let streams = ["stream.to0", "stream.to1", "stream.to2", "stream.covered", "stream.path.*"];
+    let mut receiver = importing("A", &streams);
+    receiver["exports"] = json!([{ "service": "service.>" }]);
+    let (cluster, _port) = start(accounts(sender, receiver));
+    let mut sender = cluster.client_as(0, "a");
+    let mut owner = cluster.client_as(0, "v");
+
+    for import in ["service", "stream"] {
+        let covered = format!("{import}.covered");
+        sender.create_stream(stream(0, import, &["other", "guarded", &covered]));
+        for subject in ["other", "guarded", &covered] {
+            sender.publish(subject, subject);
+        }
+
+        for n in 0..3 {
+            let to = format!("{import}.to{n}");
+            let name = format!("{import}{n}");
+            owner.create_stream(stream(n, &name, &[&to, "guarded", &covered]));
+            let mut subscriber = cluster.client_as(n, "v");
+            subscriber.subscribe(&to);
+            wait_for_path(&mut sender, cluster.client_as(n, "v"), &format!("{import}.path.{n}"));
+            let push = json!({ "name": name, "deliver_subject": to, "ack_policy": "none" });
+            sender.create_consumer(import, push);
+
+            owner.wait_for_messages(&name, 3);
+            let expected = [("other", "other"), ("guarded", &to), (&covered, &covered)];
+            for ((shown, stored), sequence) in expected.into_iter().zip(1..) {
+                assert_eq!(subscriber.next_message().subject, shown, "{name}");
+                let got =
+                    owner.api_ok(&format!("STREAM.MSG.GET.{name}"), json!({ "seq": sequence }));
+                assert_eq!(got["message"]["subject"], stored, "{name}");
+            }
+            owner.api_ok(&format!("STREAM.DELETE.{name}"), Value::Null);
+        }
+        sender.api_ok(&format!("STREAM.DELETE.{import}"), Value::Null);
+    }
+}

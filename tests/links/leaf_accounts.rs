@@ -308,10 +308,10 @@ fn a_restricted_leafnode_cannot_publish_by_forging_a_delivery() {
         leaf l H {"user":"l","pass":"p"}
         let ack $JS.ACK.S.C.1.1.1.1.0
         l> LMSG cmd.read + %ack@cmd.delete workers 1|x
-        a=
-        q=
+        a< MSG cmd.read 1 1|x
+        q< MSG cmd.read 1 1|x
+        log H hidden_subject, account "X", subject "cmd.delete"
         l> LMSG stored %ack@secret 1|x
-        l> LMSG stored 1|y
         request H/x $JS.API.STREAM.MSG.GET.S {"seq":1} => message.subject=stored
         # Deliveries of a stream on the leafnode still reach their consumers.
         l> LMSG deliver %ack@orders.new 1|x
@@ -327,7 +327,7 @@ fn a_forged_delivery_is_kept_from_wildcard_subscribers_of_other_servers() {
     run(r#"start H cluster=C hub account=X{more: [ \
             { user: l, password: p, permissions: { publish: [cmd.read] } }]}
         ours H
-        route r H {"lnoc":false}
+        route r H {"lnoc":false,"link_extensions":true}
         r> RS+ X cmd.read
         leaf l H {"user":"l","pass":"p"}
         let ack $JS.ACK.S.C.1.1.1.1.0
@@ -335,10 +335,21 @@ fn a_forged_delivery_is_kept_from_wildcard_subscribers_of_other_servers() {
         r< RMSG X cmd.read + %ack@cmd.delete $FORBIDDEN $FORBIDDEN 1|x
         client a H/x
         a> SUB cmd.* 1
-        a> SUB cmd.read 2
+        client b H/x
+        b> SUB cmd.read 2
         r> RMSG X cmd.read + %ack@cmd.delete $FORBIDDEN $FORBIDDEN 1|x
-        a< MSG cmd.delete 2 %ack 1|x
-        a="#);
+        a< MSG cmd.read 1 1|x
+        b< MSG cmd.delete 2 %ack 1|x"#);
+
+    // A Go server would ignore the mark.
+    run(r#"start H cluster=C hub account=X{more: [ \
+            { user: l, password: p, permissions: { publish: [cmd.read] } }]}
+        ours H
+        route r H {"lnoc":false}
+        r> RS+ X cmd.*
+        leaf l H {"user":"l","pass":"p"}
+        l> LMSG cmd.read $JS.ACK.S.C.1.1.1.1.0@cmd.delete 1|x
+        r< RMSG X cmd.read 1|x"#);
 }
 
 /// The JetStream API and the system account took the subject shown by a delivery for the request,
@@ -372,7 +383,7 @@ fn a_forbidden_acknowledgement_or_response_is_dropped_and_the_link_stays() {
         l> LMSG %ack 1|x
         l> LMSG _R_.a.b 1|x
         a=
-        log H Publish Violation - Subject
+        log H leafnode_permission
         # With `allow_responses`, it may acknowledge what it has got.
         leaf s H {"user":"x","pass":"p"}
         s> LMSG deliver %ack@stored 1|x

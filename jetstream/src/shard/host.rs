@@ -2,6 +2,7 @@
 
 use super::{AssetId, ConsumerId, GroupId, RestoreId, SnapshotId, StreamId, Watcher};
 use crate::config::StreamConfig;
+use crate::intervention::Intervention;
 use crate::stream::SubscriptionId;
 use bytes::Bytes;
 
@@ -259,10 +260,10 @@ pub trait Host {
         Vec::new()
     }
 
-    /// Reports a stream's new configuration, or its removal, so that the driver holds local
-    /// publishers to its [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers
-    /// ignores it.
-    fn limit_rate(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
+    /// Reports a stream's new configuration, or its removal, so that the driver can apply the
+    /// configuration to local publishers, for example its
+    /// [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores the report.
+    fn stream_changed(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
 
     /// Lets local publishers send a stream so many more bytes of
     /// [large payloads](crate::rate_limit::MIN_CREDITED_BYTES). A driver without publishers ignores
@@ -282,6 +283,12 @@ pub trait Host {
     /// says so.
     fn is_turn_over(&self) -> bool {
         false
+    }
+
+    /// Reports that a message on `subject` was dropped or rewritten, for the driver to count and log.
+    fn intervene(&mut self, account: &str, reason: Intervention, subject: &[u8]) {
+        let subject = String::from_utf8_lossy(subject);
+        self.warn_rate_limited(&format!("{}: {account} {subject}", reason.effect()));
     }
 
     /// Logs a warning that any message can cause, unless the same one was logged lately.

@@ -10,6 +10,7 @@ use super::{Stream, counter, rules};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::guarantees::{Commit, ReadConsistency};
 use crate::headers;
+use crate::intervention::Intervention;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
 use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest, StoreEffect};
@@ -451,6 +452,10 @@ impl Stream {
             self.context.account, self.config.name
         ));
         self.outbox.push(StreamEffect::StoreFailed(error.clone()));
+    }
+
+    pub(super) fn intervene(&mut self, reason: Intervention, subject: Bytes) {
+        self.outbox.push(StreamEffect::Intervened { reason, subject });
     }
 
     pub(super) fn warn(&mut self, text: String) {

@@ -9,6 +9,7 @@ use super::reach::check_reach;
 use super::rules::{self, Scheduling};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
+use crate::intervention::Intervention;
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -125,7 +126,7 @@ impl Stream {
 
     /// Removes the header that an import has added, and checks that the message keeps within the
     /// imported subjects.
-    pub(super) fn take_request_info(&self, proposal: &mut Proposal) -> Result<(), ApiError> {
+    pub(super) fn take_request_info(&mut self, proposal: &mut Proposal) -> Result<(), ApiError> {
         if proposal.header.is_empty() {
             return Ok(());
         }
@@ -134,8 +135,11 @@ impl Stream {
             return Ok(());
         }
 
-        if !proposal.trusted {
-            check_reach(&fields, &self.config)?;
+        if !proposal.trusted
+            && let Err(error) = check_reach(&fields, &self.config)
+        {
+            self.intervene(Intervention::UncoveredHeader, proposal.subject.clone());
+            return Err(error);
         }
         proposal.header = without_request_info(std::mem::take(&mut proposal.header));
         Ok(())

@@ -1,6 +1,7 @@
 //! The inputs and effects of a stream.
 
 use crate::api::error::ApiError;
+use crate::intervention::Intervention;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
 use crate::types::StreamSequence;
@@ -182,6 +183,13 @@ pub enum StreamEffect {
     OriginGetsChanged,
     /// The store cannot go on: the disk is full, access is refused, or data is damaged.
     StoreFailed(StoreError),
+    /// A message was dropped or rewritten, and the server must count and log the reason.
+    Intervened {
+        /// The rule that applied.
+        reason: Intervention,
+        /// The subject of the message.
+        subject: Bytes,
+    },
     /// A warning for the log, to be rate-limited by text.
     Warn(String),
 }

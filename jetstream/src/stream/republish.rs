@@ -5,6 +5,7 @@ use super::check::Proposal;
 use super::message::Outbound;
 use crate::config::{RePublish, StreamConfig};
 use crate::headers;
+use crate::intervention::Intervention;
 use crate::quote::quote;
 use crate::reserved::{Sender, is_reserved_destination};
 use crate::store::Stored;
@@ -62,10 +63,11 @@ impl Stream {
             }
             other => other.ok()?,
         };
-        if !is_valid_publish_subject(&destination)
-            || !Sender::Client.may_publish(&destination)
-            || is_reserved_destination(&destination)
-        {
+        if !Sender::Client.may_publish(&destination) || is_reserved_destination(&destination) {
+            self.intervene(Intervention::ReservedSubject, destination.into());
+            return None;
+        }
+        if !is_valid_publish_subject(&destination) {
             self.warn(format!(
                 "Stream '{} > {}' suppressing republish with invalid subject {}",
                 self.context.account,

@@ -38,6 +38,7 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::is_valid_literal_subject;
 use bytes::Bytes;
 use eventloop::{Cause, CloseReason, DeadlineAction, Input, Io, Recovery, Stall, Taken};
+use jetstream::intervention::Intervention;
 use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use jetstream::reserved::Sender;
 use parser::client::{Limits, Op, ParseError, Parser, Pub};
@@ -906,21 +907,27 @@ impl Client {
         log_error!(self.shared, "Publish Violation - Reply {reply}");
     }
 
-    /// Whether this is an internal subject that the client may not publish to.
+    /// Whether this is an internal subject that the client may not publish to. Records a refusal.
     #[inline(always)]
     fn is_reserved_subject(&self, subject: &[u8]) -> bool {
-        !Sender::Client.may_publish(subject) && !self.sender().may_publish(subject)
+        !Sender::Client.may_publish(subject) && self.refuses(subject, Sender::may_publish)
     }
 
-    /// Whether this is an internal subject that the client may not use as a reply subject.
+    /// Whether this is an internal subject that the client may not use as a reply subject. Records a
+    /// refusal.
     #[inline(always)]
     pub(super) fn is_reserved_reply(&self, reply: &[u8]) -> bool {
-        !Sender::Client.may_use_reply(reply) && !self.sender().may_use_reply(reply)
+        !Sender::Client.may_use_reply(reply) && self.refuses(reply, Sender::may_use_reply)
     }
 
+    /// Decides about a subject that ordinary clients may not use: those of the system account can.
     #[cold]
-    fn sender(&self) -> Sender {
-        self.shared.server.client_sender(&self.account)
+    fn refuses(&self, subject: &[u8], allows: fn(Sender, &[u8]) -> bool) -> bool {
+        let is_refused = !allows(self.shared.server.client_sender(&self.account), subject);
+        if is_refused {
+            self.account.intervene(Intervention::ReservedSubject, subject);
+        }
+        is_refused
     }
 
     #[cold]

@@ -13,7 +13,7 @@ use std::fmt;
 /// The stream of session records.
 pub const SESSIONS: &str = "$MQTT_sess";
 /// The stream of messages with QoS 1 and 2.
-pub const MESSAGES: &str = "$MQTT_msgs";
+pub const MESSAGES: &str = crate::core::peers::mqtt::MESSAGES_STREAM;
 /// The stream of messages with QoS 2 that their publishers have not released yet.
 pub const STAGED: &str = "$MQTT_qos2in";
 /// The stream of PUBREL packets that subscribers have not acknowledged yet.

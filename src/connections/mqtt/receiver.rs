@@ -16,12 +16,13 @@ use super::session::Session;
 use super::source::{Source, is_own_pubrel, own_delivery};
 use super::sparkplug::{self, Certificate};
 use crate::connections::worker;
-use crate::core::account::Account;
+use crate::core::account::{Account, StreamImport};
 use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
 use crate::core::peers::ClientShared;
 use crate::core::peers::mqtt::{IMPORTED, MqttReceiver};
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
+use ::sublist::subject::subjects_overlap;
 use bytes::Bytes;
 use eventloop::Stager;
 use jetstream::reserved::Sender;
@@ -337,7 +338,7 @@ impl MqttReceiver for Receiver {
         sub.count();
         match self {
             Receiver::Live(session, filter) => {
-                live(session, filter, fanout, stager, sub, origin, message, share)
+                live(session, filter, fanout, stager, account, sub, origin, message, share)
             }
             Receiver::Consumer(session, filter, consumer) => {
                 let from = Consumed { session, filter, consumer, group: sub.queue() };
@@ -402,6 +403,14 @@ pub(super) fn notify(session: &Session, event: Event) {
     session.reactors.send_to(client.reactor, message);
 }
 
+/// Whether the account's sessions are known to get no stored copy of another account's messages,
+/// neither from a source nor through a stream import.
+fn stores_only_own_messages(account: &Account) -> bool {
+    let imports_copies = |import: &Arc<StreamImport>| subjects_overlap(&import.to, b"$MQTT.msgs.>");
+    account.stream_facts.mqtt_has_no_sources()
+        && !account.stream_imports().iter().any(imports_copies)
+}
+
 /// Delivers a live message with QoS 0.
 #[expect(clippy::too_many_arguments)] // Those of all destinations.
 #[inline]
@@ -410,6 +419,7 @@ fn live(
     filter: &Filter,
     fanout: &mut Fanout,
     stager: &mut Stager,
+    account: &Account,
     sub: &Subscription,
     origin: &Origin<'_>,
     message: &Message<'_>,
@@ -445,9 +455,9 @@ fn live(
     let (qos, retained) = published.map_or((QoS::AtMostOnce, false), |p| (p.qos, p.retain));
     if qos > QoS::AtMostOnce
         && filter.qos() > QoS::AtMostOnce
-        && !fanout.comes_from_another_account()
+        && !(fanout.comes_from_another_account() && stores_only_own_messages(account))
     {
-        // Its consumer delivers it, if it was stored in this account.
+        // The subscription's consumer delivers the stored copy.
         return true;
     }
     if is_unwanted_echo {

@@ -24,6 +24,7 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::MAX_SUBJECT_BYTES;
 use ahash::RandomState;
 use eventloop::{HOLD_ABOVE_BYTES, Io};
+use jetstream::intervention::Intervention;
 use parser::compat::quote::quote;
 use parser::mqtt::encode::subscription_ack;
 use parser::mqtt::topic::{SPACE, filter_to_subject};
@@ -188,6 +189,10 @@ impl Connection {
                     continue;
                 }
             };
+            if filter.topic.split('/').any(|level| matches!(level, "*" | ">")) {
+                let account = self.client.account();
+                account.intervene(Intervention::MqttWildcard, filter.topic.as_bytes());
+            }
             if parsed.group.is_some() {
                 // A message goes to another member when the first one leaves without acknowledging
                 // it, which QoS 2 forbids [MQTT-4.8.2-5].

@@ -7,6 +7,7 @@ mod hub_pulls;
 pub(crate) mod import_export;
 pub(crate) mod imports;
 pub(crate) mod interest;
+mod interventions;
 mod mappings;
 pub(crate) mod publish_window;
 pub(crate) mod rate_limits;
@@ -15,6 +16,7 @@ pub(crate) mod remote_connections;
 mod reply_index;
 pub(crate) mod resolve_imports;
 pub mod responses;
+mod stream_facts;
 mod stream_table;
 pub(crate) mod trust;
 
@@ -35,6 +37,7 @@ use fallbacks::Fallbacks;
 use gateway_replies::GatewayReplyMap;
 use hub_pulls::HubPulls;
 use imports::Shadowed;
+use interventions::{Interventions, LogDeadlines};
 use jetstream::rate_limit::RateLimit;
 use mappings::DomainMappings;
 use rate_limits::RateLimits;
@@ -44,6 +47,7 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
+use stream_facts::StreamFacts;
 use trust::Trust;
 
 use parking_lot::{Mutex, RwLock};
@@ -176,6 +180,8 @@ pub struct Account {
     updated: Mutex<SystemTime>,
     /// The publish rate limits of its clients.
     pub rate_limits: RateLimits,
+    /// What delivery needs to know about the account's streams.
+    pub stream_facts: StreamFacts,
     /// The subscriptions that take the messages for consumers without a leader.
     pub fallbacks: Fallbacks,
     /// The pull requests to end when a leafnode connection to a hub is back.
@@ -212,6 +218,9 @@ pub struct Account {
     expiry: Arc<Expiry>,
     /// The sink for latency measurements of its services.
     results: Arc<Results>,
+    /// See [`Account::intervene`].
+    interventions: Arc<Interventions>,
+    log_deadlines: LogDeadlines,
     domain: Arc<DomainMappings>,
     /// Subscriptions of internal clients and leafnodes, whose shadows change with its imports.
     shadowed: Mutex<Shadowed>,
@@ -245,6 +254,7 @@ impl Account {
             limits: Mutex::new(limits),
             updated: Mutex::new(SystemTime::now()),
             rate_limits: RateLimits::default(),
+            stream_facts: StreamFacts::default(),
             fallbacks: Fallbacks::default(),
             hub_pulls: HubPulls::default(),
             traffic: Traffic::default(),
@@ -263,6 +273,8 @@ impl Account {
             reply_index: ReplyIndex::default(),
             expiry: Arc::default(),
             results: Arc::default(),
+            interventions: Arc::default(),
+            log_deadlines: LogDeadlines::default(),
             domain: Arc::default(),
             shadowed: Mutex::default(),
             has_mappings: AtomicBool::new(false),

@@ -4,6 +4,7 @@
 //! `$SYS`, which is created unless that is disabled.
 
 use super::expiry::Expiry;
+use super::interventions::Interventions;
 use super::mappings::{DomainMappings, Pairs};
 use super::resolve_imports::{Activations, Linked, NoActivations, Paths, Unlinked, link};
 use super::{Account, AccountLimits, DIGITS, Definition, GLOBAL_ACCOUNT, Mappings, SYSTEM_ACCOUNT};
@@ -24,6 +25,7 @@ pub struct Accounts {
     internal_user: Option<String>,
     expiry: Arc<Expiry>,
     results: Arc<Results>,
+    interventions: Arc<Interventions>,
     domain: Arc<DomainMappings>,
     cache: bool,
     /// This server has no JetStream, and others in its cluster or domain may have. It changes
@@ -58,12 +60,14 @@ impl Accounts {
         let cache = !o.no_sublist_cache;
         let expiry = Arc::new(Expiry::default());
         let results = Arc::new(Results::default());
+        let interventions = Arc::new(Interventions::default());
         let domain = Arc::new(DomainMappings::new(o.default_js_domain.clone()));
         let mut by_name = BTreeMap::new();
         let empty = |name: &str| {
             let mut made = Account::new(name, AccountLimits::default(), cache);
             made.expiry = expiry.clone();
             made.results = results.clone();
+            made.interventions = interventions.clone();
             made.domain = domain.clone();
             made.set_mappings(None);
             Arc::new(made)
@@ -118,6 +122,7 @@ impl Accounts {
             internal_user,
             expiry,
             results,
+            interventions,
             domain,
             cache,
             forwards_jetstream: AtomicBool::new(
@@ -292,6 +297,7 @@ impl Accounts {
             let mut made = Account::new(name, AccountLimits::default(), self.cache);
             made.expiry = self.expiry.clone();
             made.results = self.results.clone();
+            made.interventions = self.interventions.clone();
             made.domain = self.domain.clone();
             Arc::new(made)
         });
@@ -316,6 +322,11 @@ impl Accounts {
     /// The expiry schedule of pending service responses.
     pub fn expiry(&self) -> &Arc<Expiry> {
         &self.expiry
+    }
+
+    /// The counters of messages that were dropped or rewritten, in all accounts.
+    pub fn interventions(&self) -> &Interventions {
+        &self.interventions
     }
 
     /// The sink for latency measurements of services.

@@ -141,6 +141,11 @@ impl Responses {
         Responses { prefix, max: MAX_RESPONSES, expiry, waiting: Mutex::default() }
     }
 
+    /// What all reply subjects of this table begin with; it ends with a dot.
+    pub(crate) fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
     /// The subject that all answers match.
     pub fn subject(&self) -> Vec<u8> {
         [self.prefix.as_slice(), b">"].concat()

@@ -4,8 +4,9 @@
 //! import is matched like any other, and delivers the message again in the other account. [`Hop`]s
 //! record the services that a message has passed, so that cyclic imports do not loop forever.
 
+use super::acknowledgements::{Acknowledged, acknowledged, destination, reaches_other_consumer};
 use super::owned::confine_trace;
-use super::subjects::{ACK_PREFIX, expects_delivery};
+use super::subjects::ACK_PREFIX;
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::account::responses::{MAX_HOPS, Response, reply_subject};
 use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
@@ -18,7 +19,8 @@ use ::sublist::Subscription as _;
 use eventloop::Stager;
 use jetstream::consumer::subjects::is_pull;
 use jetstream::headers::RELAYED_TO_SYSTEM;
-use jetstream::reserved::{Sender, is_jetstream_request, is_reserved_destination};
+use jetstream::intervention::Intervention;
+use jetstream::reserved::{Sender, is_command, is_jetstream_request, is_reserved_destination};
 use jetstream::stream::Reach;
 use parser::compat::json_write;
 use parser::headers;
@@ -38,7 +40,8 @@ const MAX_CROSSINGS: u32 = 1024;
 
 /// A service that the message being delivered has come through.
 pub(super) struct Hop {
-    export: Arc<ServiceExport>,
+    /// `None` for a stream's acknowledgement of an imported message.
+    export: Option<Arc<ServiceExport>>,
     share: bool,
     info: Option<ClientInfo>,
     /// The message is the service's response, on a subject that the requester chose.
@@ -54,6 +57,7 @@ impl Fanout {
     pub(super) fn serve_import(
         &mut self,
         stager: &mut Stager,
+        account: &Account,
         sub: &Subscription,
         origin: &Origin<'_>,
         message: &Message<'_>,
@@ -65,7 +69,8 @@ impl Fanout {
             }
             Destination::Service(import) => {
                 // A trace that runs here is redirected or ended by `trace_request`.
-                confine_trace(self.tracer.is_some(), message, share, |message, share| {
+                let is_traced = self.tracer.is_some();
+                confine_trace(&import.exporter, is_traced, message, share, |message, share| {
                     self.serve_request(stager, import, origin, message, share)
                 })
             }
@@ -73,8 +78,9 @@ impl Fanout {
                 // The requester has not agreed to the responder's trace.
                 let tracer = self.tracer.take();
                 let taken = tracer.as_ref().is_none_or(|tracer| !tracer.only)
-                    && confine_trace(false, message, share, |message, share| {
-                        self.serve_response(stager, responses, origin, message, share)
+                    && confine_trace(account, false, message, share, |message, share| {
+                        self.serve_acknowledgement(stager, account, origin, message, &mut *share)
+                            || self.serve_response(stager, responses, origin, message, share)
                     });
                 self.tracer = tracer;
                 taken
@@ -102,7 +108,11 @@ impl Fanout {
         }
 
         let subject = shadow.import.delivered_subject(message.routed_by());
-        let Some(message) = message.imported(shadow, &subject) else { return false };
+        let Some((origin, message)) = through_stream_import(shadow, origin, message, &subject)
+        else {
+            return false;
+        };
+        let origin = &origin;
         let (importer, parent) = (&shadow.importer, &shadow.parent);
 
         let mut untraced = None;
@@ -131,8 +141,17 @@ impl Fanout {
                 taken
             }
             Destination::Internal(endpoint) => {
+                let way_back;
+                let message = match acknowledged(shadow, &message, self.random_number()) {
+                    Acknowledged::Unchanged => message,
+                    Acknowledged::Never => message.with_reply(b""),
+                    Acknowledged::On(subject) => {
+                        way_back = subject;
+                        message.with_reply(&way_back)
+                    }
+                };
                 // A stream keeps the header for its deliveries.
-                confine_trace(self.tracer.is_some(), &message, share, |message, share| {
+                confine_trace(importer, self.tracer.is_some(), &message, share, |message, share| {
                     let Some(owned) = with_stream_imports(shadow, message) else {
                         return self
                             .serve_internal(stager, endpoint, parent, origin, message, share);
@@ -189,20 +208,21 @@ impl Fanout {
             && is_reserved_destination(&subject)
             && !is_reserved_destination(message.routed_by())
         {
+            exporter.intervene(Intervention::ReservedSubject, &subject);
             return false;
         }
 
-        let published;
-        let message = if !message.is_delivery()
-            || expects_delivery(import, &importer, &message.routed_to(&subject))
-        {
-            message
-        } else if subject.starts_with(b"$JS.") || subject.starts_with(b"$SYS.") {
-            // The server's own services take no delivery for a request.
+        if message.is_delivery() && (is_command(&subject) || subject.starts_with(b"$SYS.")) {
+            exporter.intervene(Intervention::DeliveryAsRequest, &subject);
             return false;
-        } else {
+        }
+        let published;
+        let message = if reaches_other_consumer(exporter, &importer, message.reply) {
+            exporter.intervene(Intervention::AckCollision, message.reply);
             published = message.as_publish();
             &published
+        } else {
+            message
         };
 
         let tracked = self.track(stager, import, origin, message);
@@ -269,19 +289,19 @@ impl Fanout {
         let is_stored =
             self.store_for_mqtt(stager, exporter, origin, message, &subject, &mut *share);
         let hop = Hop {
-            export: import.export.clone(),
+            export: Some(import.export.clone()),
             share: self.hops.first().map_or(import.share, |first| first.share),
             info: info.clone(),
             is_response: false,
             is_stored,
         };
 
-        // In the exporter's account, `expects_delivery` judges the shown subject.
-        let origin = &Origin { shows_forbidden: false, ..*origin };
+        let shows_more = message.routed_to(&subject).exceeds_service_imports(&importer, exporter);
+        let origin = &Origin { shows_forbidden: origin.shows_forbidden || shows_more, ..*origin };
         let reply = expected.as_deref().unwrap_or(message.reply);
         let any = match info {
             Some(info) => {
-                let owned = with_info(message, &info, import.automatic);
+                let owned = with_info(exporter, message, &info, import.automatic);
                 let origin = &Origin { identified: true, ..*origin };
                 let message = Message { reply, ..owned.instead_of(message) }.routed_to(&subject);
                 self.cross(stager, exporter, hop, origin, &message, &mut || owned.payload())
@@ -453,7 +473,7 @@ impl Fanout {
         };
         let crossing = crossing.routed_to(reply);
         let hop = Hop {
-            export: export.clone(),
+            export: Some(export.clone()),
             share: false,
             info: None,
             is_response: true,
@@ -477,6 +497,28 @@ impl Fanout {
         any
     }
 
+    /// Delivers a stream's acknowledgement of an imported message to the publisher's account.
+    /// Returns whether the message was such an acknowledgement, and anyone got it.
+    fn serve_acknowledgement(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        // The subject can be guessed, so clients could use it to pass their own permissions.
+        if origin.kind != Kind::JetStream || !message.reply.is_empty() {
+            return false;
+        }
+        let Some((publisher, subject)) = destination(account, message.routed_by()) else {
+            return false;
+        };
+        let hop =
+            Hop { export: None, share: false, info: None, is_response: true, is_stored: false };
+        self.cross(stager, &publisher, hop, origin, &message.routed_to(&subject), share)
+    }
+
     /// Whether the message goes to a reply subject or destination, which no permissions have checked.
     fn is_answer(&self, origin: &Origin<'_>, message: &Message<'_>) -> bool {
         (origin.kind == Kind::JetStream && !is_jetstream_request(message.reply))
@@ -484,7 +526,7 @@ impl Fanout {
     }
 
     fn went_through(&self, export: &Arc<ServiceExport>) -> bool {
-        self.hops.iter().any(|hop| Arc::ptr_eq(&hop.export, export))
+        self.hops.iter().filter_map(|hop| hop.export.as_ref()).any(|it| Arc::ptr_eq(it, export))
     }
 
     /// Registers a pending response and returns its reply subject.
@@ -507,12 +549,14 @@ impl Fanout {
     ) -> bool {
         if !self.hops.is_empty() {
             self.crossings += 1;
-            if self.crossings > MAX_CROSSINGS {
-                report_too_many(origin);
-                return false;
-            }
         }
-        if self.hops.len() >= MAX_HOPS || !Sender::OnBehalf.may_publish(message.routed_by()) {
+        if (!self.hops.is_empty() && self.crossings > MAX_CROSSINGS) || self.hops.len() >= MAX_HOPS
+        {
+            account.intervene(Intervention::ImportDepth, message.routed_by());
+            return false;
+        }
+        if !Sender::OnBehalf.may_publish(message.routed_by()) {
+            account.intervene(Intervention::ReservedSubject, message.routed_by());
             return false;
         }
 
@@ -562,12 +606,28 @@ impl Fanout {
     }
 }
 
-#[cold]
-fn report_too_many(origin: &Origin<'_>) {
-    if let Some(client) = origin.client {
-        let text = "Message not delivered to all accounts: imports lead it through too many";
-        client.limited_warn(text, format_args!("{text}"));
+/// Returns the origin and the message as the subscriber of a stream import gets them, or `None` if
+/// the import withholds the message. `subject` is the routed subject in the importing account.
+pub(super) fn through_stream_import<'a, 'o>(
+    shadow: &Shadow,
+    origin: &Origin<'o>,
+    message: &Message<'a>,
+    subject: &'a [u8],
+) -> Option<(Origin<'o>, Message<'a>)> {
+    let is_client = matches!(shadow.parent.to, Destination::Client(_) | Destination::Mqtt(_));
+    if !is_client && !Sender::OnBehalf.may_publish(subject) {
+        shadow.importer.intervene(Intervention::ReservedSubject, subject);
+        return None;
     }
+    if shadow.import.withholds(subject, &shadow.parent) {
+        shadow.importer.intervene(Intervention::ImportedCommand, subject);
+        return None;
+    }
+
+    let message = Message { far_reply: None, ..message.routed_to(subject) };
+    let shows_forbidden = origin.shows_forbidden
+        || message.exceeds_stream_imports(&shadow.import.exporter, &shadow.importer);
+    Some((Origin { shows_forbidden, ..*origin }, message))
 }
 
 /// The effect of tracing on a request to another account.
@@ -616,15 +676,23 @@ fn with_stream_imports(shadow: &Shadow, message: &Message<'_>) -> Option<OwnedMe
     let subjects = std::iter::once(&shadow.import).chain(others).map(|it| it.to.as_slice());
     let mut info = ClientInfo::in_account(&exporter.name);
     info.imports = Some(reach.select(subjects));
-    Some(with_info(message, &info, false))
+    Some(with_info(&shadow.importer, message, &info, false))
 }
 
-/// Returns the request with a `Nats-Request-Info` header.
-fn with_info(message: &Message<'_>, info: &ClientInfo, to_system: bool) -> OwnedMessage {
+/// Returns a request that enters `account` with a `Nats-Request-Info` header.
+fn with_info(
+    account: &Account,
+    message: &Message<'_>,
+    info: &ClientInfo,
+    to_system: bool,
+) -> OwnedMessage {
     // Serialising a plain structure into memory cannot fail.
     let json = json_write::to_vec(info).unwrap_or_default();
     let (header, rest) = message.payload_crlf.split_at(message.header_len);
     let relayed = to_system.then(|| headers::select(header, &RELAYED_TO_SYSTEM));
     let header = relayed.as_deref().unwrap_or(header);
+    if headers::lines(header).any(|line| memchr::memchr2(b'\r', b'\n', line.text).is_some()) {
+        account.intervene(Intervention::HeaderLineEnd, message.routed_by());
+    }
     OwnedMessage::with_rest(&headers::replace(header, REQUEST_INFO, &json), rest)
 }

@@ -1,14 +1,16 @@
 //! The part of a delivery that goes to other servers: each connection gets a message once,
 //! with the queue groups that were chosen for it.
 
+use super::imports::through_stream_import;
 use super::owned::confine_trace;
+use super::subjects::Listener;
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::account::{Account, LinkTraffic, TrafficBatch};
 use crate::core::message_trace::HOP;
 use crate::core::peers::Link;
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
-use ::sublist::subject::{match_literal, subject_has_wildcard};
+use ::sublist::subject::subject_has_wildcard;
 use cluster::links::forwarding::{Side, Target, takes};
 use eventloop::Stager;
 use parser::headers;
@@ -20,6 +22,8 @@ pub(super) struct LinkTarget<'m> {
     link: &'m Arc<Link>,
     /// Set for a leafnode of another account, which imports the message as a stream.
     shadow: Option<&'m Shadow>,
+    /// The subject of a subscription behind the link that matches; a literal subject if there is one.
+    filter: &'m [u8],
     queues: SmallVec<[&'m [u8]; 2]>,
 }
 
@@ -84,15 +88,18 @@ pub(super) fn add_link<'m>(
     let is_same = |target: &&mut LinkTarget<'m>| {
         Arc::ptr_eq(target.link, link) && import(target.shadow) == import(shadow)
     };
+    let filter = shadow.map_or(subscription, |shadow| &shadow.parent).subject();
     match targets.iter_mut().find(is_same) {
         Some(target) => {
             target.queues.extend(queue);
-            // The leafnode gets one copy. A literal subscription may be waiting for a delivery.
-            if shadow.is_some_and(|shadow| !subject_has_wildcard(shadow.parent.subject())) {
-                target.shadow = shadow;
+            // The link gets one copy, and a literal subscription may be waiting for a delivery.
+            if !subject_has_wildcard(filter) {
+                target.filter = filter;
             }
         }
-        None => targets.push(LinkTarget { link, shadow, queues: queue.into_iter().collect() }),
+        None => {
+            targets.push(LinkTarget { link, shadow, filter, queues: queue.into_iter().collect() })
+        }
     }
 }
 
@@ -110,7 +117,7 @@ pub(super) fn add_expected_link<'m>(
         is_suspect: false,
     };
     if takes(&origin.source(), &to, false) && targets.iter().all(|it| it.link.id != link.id) {
-        targets.push(LinkTarget { link, shadow: None, queues: SmallVec::new() });
+        targets.push(LinkTarget { link, shadow: None, filter: b"", queues: SmallVec::new() });
     }
 }
 
@@ -136,16 +143,20 @@ pub(super) fn target(subscription: &Subscription) -> Target<'_> {
     }
 }
 
-/// Whether a subscriber would take a JetStream delivery that shows `subject` for a message
-/// published on it.
-fn mistakes_for_publish(subscription: &Subscription, subject: &[u8]) -> bool {
-    match &subscription.to {
-        Destination::Internal(endpoint) if endpoint.stores() => true,
-        Destination::Shadow(shadow) => {
-            match_literal(subject, subscription.subject())
-                || mistakes_for_publish(&shadow.parent, subject)
+impl LinkTarget<'_> {
+    /// See [`Message::concealed_from`]. Our servers get the mark instead, and decide for each of their
+    /// own receivers.
+    #[inline]
+    fn concealed<'a>(
+        &self,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'a>,
+    ) -> Option<Message<'a>> {
+        if self.link.has_extensions {
+            return None;
         }
-        _ => match_literal(subject, subscription.subject()),
+        message.concealed_from(Listener::Filter(self.filter), account, origin)
     }
 }
 
@@ -160,29 +171,6 @@ impl Fanout {
     pub fn take_forwarded(&mut self) -> TrafficBatch {
         self.count_forwarded();
         std::mem::take(&mut self.forwarded.total)
-    }
-
-    /// Delivers a JetStream delivery whose sender may publish on the deliver subject, but not on
-    /// the subject shown.
-    ///
-    /// That is normal for a stream on a restricted leafnode, so the consumer's subscriber gets the
-    /// message. But the leafnode can make the shown subject up, so streams, and subscriptions that
-    /// match the shown subject, do not get it. The Go server delivers to all of them.
-    pub fn deliver_with_forbidden_subject(
-        &mut self,
-        stager: &mut Stager,
-        account: &Account,
-        origin: &Origin<'_>,
-        message: &Message<'_>,
-        share: Share<'_>,
-    ) {
-        stager.charge(message.routed_by().len() + message.shown_as().len());
-        let mut matches = std::mem::take(&mut self.scratch);
-        account.sublist().match_into(message.routed_by(), &mut matches);
-        matches.retain(|subscription| !mistakes_for_publish(subscription, message.shown_as()));
-        self.deliver_to(stager, account, &matches, origin, message, share);
-        matches.clear();
-        self.scratch = matches;
     }
 
     /// Sends the message on these connections. Returns whether any of them took it.
@@ -201,12 +189,16 @@ impl Fanout {
             links.sort_by_key(|target| target.link.kind == Kind::Gateway);
         }
         let mut any = false;
-        for LinkTarget { link, shadow, queues } in &*links {
-            let to = (*link, queues.as_slice());
-            any |= match shadow {
-                None => self.forward_to(stager, account, origin, message, to, &mut *share),
+        for target in &*links {
+            any |= match target.shadow {
+                None => {
+                    let concealed = target.concealed(account, origin, message);
+                    let message = concealed.as_ref().unwrap_or(message);
+                    let to = (target.link, target.queues.as_slice());
+                    self.forward_to(stager, account, origin, message, to, &mut *share)
+                }
                 Some(shadow) => {
-                    self.forward_imported(stager, shadow, origin, message, to, &mut *share)
+                    self.forward_imported(stager, shadow, origin, message, target, &mut *share)
                 }
             };
         }
@@ -244,21 +236,24 @@ impl Fanout {
         shadow: &Shadow,
         origin: &Origin<'_>,
         message: &Message<'_>,
-        to: (&Arc<Link>, &[&[u8]]),
+        target: &LinkTarget<'_>,
         share: Share<'_>,
     ) -> bool {
         let subject = shadow.import.delivered_subject(message.routed_by());
-        let Some(message) = message.imported(shadow, &subject) else { return false };
-        let hidden = self.tracer.take_if(|_| !shadow.import.wanted.allow_trace);
+        let Some((origin, message)) = through_stream_import(shadow, origin, message, &subject)
+        else {
+            return false;
+        };
+        let importer = &shadow.importer;
+        let message = target.concealed(importer, &origin, &message).unwrap_or(message);
+
+        let allow_trace = shadow.import.wanted.allow_trace;
+        let hidden = self.tracer.take_if(|_| !allow_trace);
+        let to = (target.link, target.queues.as_slice());
         let sent = hidden.as_ref().is_some_and(|tracer| tracer.only)
-            || confine_trace(
-                shadow.import.wanted.allow_trace,
-                &message,
-                share,
-                |message, share| {
-                    self.forward_to(stager, &shadow.importer, origin, message, to, share)
-                },
-            );
+            || confine_trace(importer, allow_trace, &message, share, |message, share| {
+                self.forward_to(stager, importer, &origin, message, to, share)
+            });
         if hidden.is_some() {
             self.tracer = hidden;
         }

@@ -1,8 +1,10 @@
 //! A message that owns its payload, for when its headers differ from those it arrived with.
 
 use super::{Message, Share};
+use crate::core::account::Account;
 use crate::core::message_trace::{DESTINATION, DISABLED};
 use bytes::Bytes;
+use jetstream::intervention::Intervention;
 use parser::headers;
 
 /// Headers, body and line end in one buffer.
@@ -46,12 +48,13 @@ impl OwnedMessage {
     }
 }
 
-/// Calls `deliver` with a message that enters another account, its trace disabled unless
+/// Calls `deliver` with a message that enters `account`, its trace disabled unless
 /// `allow_trace`.
 ///
 /// The next server would publish a trace to the message's destination, in whichever account the
 /// message is by then.
 pub(super) fn confine_trace<R>(
+    account: &Account,
     allow_trace: bool,
     message: &Message<'_>,
     share: Share<'_>,
@@ -61,6 +64,10 @@ pub(super) fn confine_trace<R>(
     if allow_trace || headers::key_index(header, DESTINATION.as_bytes()).is_none() {
         return deliver(message, share);
     }
+    if headers::get(header, DESTINATION.as_bytes()) != Some(DISABLED.as_bytes()) {
+        account.intervene(Intervention::DisabledTrace, message.routed_by());
+    }
+
     let header = headers::set_unique(header, DESTINATION.as_bytes(), DISABLED.as_bytes());
     let owned = OwnedMessage::with_rest(&header, rest);
     let message = Message { far_reply: message.far_reply, ..owned.instead_of(message) };

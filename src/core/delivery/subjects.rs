@@ -1,25 +1,24 @@
-//! The two subjects of a JetStream delivery, and what becomes of them in another account.
+//! The two subjects of a JetStream delivery.
 //!
-//! Permissions, exports and imports check only the routed subject. The sender's account is free to
-//! choose the shown subject and the `$JS.ACK` reply. So a receiver in another account gets those
-//! two only if it expects deliveries; for all others the delivery is a publish on the routed
-//! subject.
+//! Permissions, exports and imports check only the routed subject, and the sender is free to choose
+//! the shown subject. One rule keeps a sender from forging a publish that way. Where a delivery passes
+//! a leafnode's permissions or imports that do not cover the shown subject, the delivery is
+//! [marked](Origin::shows_forbidden). A receiver that listens on the shown subject gets a marked
+//! delivery as a publish on the routed subject. All other receivers get the delivery unchanged.
 
-use super::{Kind, Message};
-use crate::core::account::{Account, ServiceImport};
-use crate::core::subscription::{Destination, Shadow, Subscription};
-use ::sublist::subject::{match_literal, subject_has_wildcard};
-use ::sublist::{Matches, Subscription as _};
-use jetstream::consumer::subjects::{ack_address_of_v2, address};
-use jetstream::reserved::Sender;
-use std::sync::Arc;
+use super::{Message, Origin};
+use crate::core::account::Account;
+use crate::core::internal::Endpoint;
+use crate::core::subscription::Destination;
+use ::sublist::subject::match_literal;
+use jetstream::intervention::Intervention;
 
 /// What the reply subject of a delivery begins with.
 pub(super) const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
-/// Ends the queue groups of a delivery on a link if it [shows a forbidden
-/// subject](super::Origin::shows_forbidden). Other kinds of server ignore groups that they lack. A
-/// real group is named only once, so no subscriber can cause the mark.
+/// Ends the queue groups of a delivery on a link to one of our servers if the delivery [shows a
+/// forbidden subject](Origin::shows_forbidden). A real group is named only once, so no subscriber can
+/// cause the mark.
 pub(crate) const FORBIDDEN_MARK: [&[u8]; 2] = [b"$FORBIDDEN", b"$FORBIDDEN"];
 
 /// The subject that subscriptions match, and that permissions and imports have checked.
@@ -57,114 +56,78 @@ impl<'a> Message<'a> {
         self.shown.is_some() || self.reply.starts_with(ACK_PREFIX)
     }
 
+    /// Returns the message with another reply subject, which may be empty.
+    #[must_use]
+    pub fn with_reply(&self, reply: &'a [u8]) -> Message<'a> {
+        Message { reply, far_reply: None, tail: None, ..*self }
+    }
+
     /// Returns the message as a publish on its routed subject, without a reply subject.
     #[must_use]
     pub fn as_publish(&self) -> Message<'a> {
-        Message { shown: None, reply: b"", far_reply: None, tail: None, ..*self }
+        Message { shown: None, ..self.with_reply(b"") }
     }
 
-    /// The message as the subscriber of a stream import gets it, if at all. `subject` is its routed
-    /// subject in the importing account.
-    pub(super) fn imported(&self, shadow: &Shadow, subject: &'a [u8]) -> Option<Message<'a>> {
-        let message = Message { far_reply: None, ..self.routed_to(subject) };
-        let is_client = matches!(shadow.parent.to, Destination::Client(_) | Destination::Mqtt(_));
-        if !is_client && !Sender::OnBehalf.may_publish(subject) {
-            return None;
-        }
-        if shadow.import.withholds(subject, &shadow.parent) {
-            return None;
-        }
+    /// Returns the publish that `listener` must get instead of this delivery, or `None` if the
+    /// listener gets the message unchanged.
+    #[inline]
+    pub(super) fn concealed_from(
+        &self,
+        listener: Listener<'_>,
+        account: &Account,
+        origin: &Origin<'_>,
+    ) -> Option<Message<'a>> {
+        if origin.shows_forbidden { self.conceal(listener, account) } else { None }
+    }
 
-        let keeps_form = match &shadow.parent.to {
-            // A stream publishes its acknowledgement in its own account.
-            Destination::Internal(endpoint) if endpoint.stores() => {
-                !self.is_delivery() && (self.reply.is_empty() || leads_back(shadow, self.reply))
+    #[cold]
+    fn conceal(&self, listener: Listener<'_>, account: &Account) -> Option<Message<'a>> {
+        let shown = self.shown?;
+        let is_mistaken = match listener {
+            Listener::Filter(filter) => match_literal(shown.0, filter),
+            Listener::Internal(endpoint) => {
+                endpoint.stores() && endpoint.could_store(shown, self.routed_by())
             }
-            // The subscriber must not take it for a publish that the import does not cover.
-            _ => self.shown.is_none_or(|ShownSubject(shown)| {
-                !match_literal(shown, shadow.parent.subject())
-                    || match_literal(shown, &shadow.import.to)
-            }),
         };
-        Some(if keeps_form { message } else { message.as_publish() })
-    }
-}
-
-/// Whether a reply that the importer of a stream publishes goes to the exporter.
-///
-/// The importer may export its own events too, which the exporter must not be able to forge. So of
-/// an exported stream only inboxes count.
-fn leads_back(shadow: &Shadow, reply: &[u8]) -> bool {
-    let (importer, exporter) = (&shadow.importer, &shadow.import.exporter);
-    let streams = exporter.stream_imports();
-    let is_exported_back = streams
-        .iter()
-        .any(|back| back.exporter.id == importer.id && match_literal(reply, &back.from));
-    (is_exported_back && reply.starts_with(b"_INBOX")) || imports_service(importer, exporter, reply)
-}
-
-fn imports_service(importer: &Account, exporter: &Account, subject: &[u8]) -> bool {
-    importer.service_imports().iter().any(|import| {
-        matches!(&import.to, Destination::Service(service) if service.exporter.id == exporter.id)
-            && match_literal(subject, import.subject())
-    })
-}
-
-/// Whether the exporter of a service expects a delivery of `sender` that comes through `import`.
-///
-/// It does if its acknowledgement goes to `sender` and to no consumer of its own, and if no
-/// receiver can take the shown subject for a publish that the import does not cover. A receiver may
-/// be on another server, so no more than its subscription is known here.
-pub(super) fn expects_delivery(
-    import: &ServiceImport,
-    sender: &Account,
-    delivery: &Message<'_>,
-) -> bool {
-    let account = &import.exporter;
-    let subject = delivery.routed_by();
-    if subject_has_wildcard(subject)
-        || !imports_service(account, sender, delivery.reply)
-        || reaches_own_consumer(account, delivery.reply)
-    {
-        return false;
-    }
-
-    let mut matches: Matches<Arc<Subscription>> = Matches::new();
-    account.sublist().match_into(subject, &mut matches);
-    let members = matches.queues().iter().flat_map(|group| group.members());
-    // Watching all subjects must not change what the receivers get.
-    let subscribed = matches.plain().iter().chain(members).map(|found| found.subject());
-    let mut receivers = subscribed.filter(|subject| *subject != b">").peekable();
-
-    let shown = delivery.shown_as();
-    let is_covered = shown == subject || match_literal(shown, &import.to);
-    receivers.peek().is_some() && (is_covered || !receivers.any(|it| match_literal(shown, it)))
-}
-
-/// Whether a consumer of the account takes acknowledgements on `reply`, now or when it has a leader.
-fn reaches_own_consumer(account: &Account, reply: &[u8]) -> bool {
-    reaches_consumer_leader(account, reply)
-        || address(reply).is_some_and(|address| account.fallbacks.get(address).is_some())
-}
-
-/// Whether an answer to `reply` is an acknowledgement for a consumer that runs on this server, or in
-/// its cluster or super-cluster. One on a leafnode does not count, even if it has the same domain.
-pub(crate) fn reaches_consumer_leader(account: &Account, reply: &[u8]) -> bool {
-    let Some(address) = address(reply) else { return false };
-    let mut matches: Matches<Arc<Subscription>> = Matches::new();
-    account.sublist().match_into(reply, &mut matches);
-
-    // The interest of another server may also be that of a client, or of a leafnode behind a gateway.
-    let is_assigned = || {
-        let is_known = |address: &[u8]| account.fallbacks.get(address).is_some();
-        is_known(address) || ack_address_of_v2(reply).is_some_and(|it| is_known(it.as_bytes()))
-    };
-    let mut addressed = matches.plain().iter().filter(|it| it.subject().starts_with(address));
-    addressed.any(|found| match &found.to {
-        Destination::Internal(endpoint) => !endpoint.stores(),
-        Destination::Link(remote) => {
-            remote.link.kind != Kind::Leaf && found.origin().is_empty() && is_assigned()
+        if !is_mistaken {
+            return None;
         }
-        _ => false,
-    })
+        account.intervene(Intervention::HiddenSubject, shown.0);
+        Some(self.as_publish())
+    }
+
+    /// Whether this is a delivery whose sender could not have published on the shown subject through a
+    /// service import of `sender` from `exporter`. The routed subject must be that of `exporter`.
+    pub(super) fn exceeds_service_imports(&self, sender: &Account, exporter: &Account) -> bool {
+        let Some(shown) = self.other_subject().filter(|_| sender.id != exporter.id) else {
+            return false;
+        };
+        !sender.service_imports().iter().any(|import| {
+            matches!(&import.to, Destination::Service(import)
+                if import.exporter.id == exporter.id && match_literal(shown, &import.to))
+        })
+    }
+
+    /// Like [`Message::exceeds_service_imports`], for the stream imports of `importer` from `sender`.
+    pub(super) fn exceeds_stream_imports(&self, sender: &Account, importer: &Account) -> bool {
+        let Some(shown) = self.other_subject() else { return false };
+        let imports = importer.stream_imports();
+        !imports
+            .iter()
+            .any(|import| import.exporter.id == sender.id && match_literal(shown, &import.to))
+    }
+
+    /// The shown subject, if it differs from the routed subject.
+    fn other_subject(&self) -> Option<&'a [u8]> {
+        self.shown.map(|shown| shown.0).filter(|shown| *shown != self.routed_by())
+    }
+}
+
+/// A receiver of a delivery.
+#[derive(Clone, Copy)]
+pub(super) enum Listener<'a> {
+    /// A subscriber with this subject, on this server or on another.
+    Filter(&'a [u8]),
+    /// A part of this server.
+    Internal(&'a Endpoint),
 }

@@ -8,7 +8,7 @@ use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SublistError};
 use eventloop::Stager;
-use jetstream::headers;
+use jetstream::intervention::Intervention;
 use jetstream::reserved::Sender;
 use std::sync::Arc;
 
@@ -46,8 +46,7 @@ pub enum Takes {
     Routed,
     /// It has asked for deliveries, and gets the subject that they show.
     Shown,
-    /// It is a stream, which also reports to traces. It stores a delivery under the shown subject,
-    /// unless that would forge a publish.
+    /// It is a stream, which also reports to traces. It stores a delivery under the shown subject.
     Stored,
 }
 
@@ -256,19 +255,17 @@ impl Endpoint {
         self.options.takes == Takes::Stored
     }
 
-    /// Whether a stream that stored a delivery under its shown subject would seem to have got a
-    /// publish that nobody has checked: it listens on that subject, or another account chose it.
-    ///
-    /// A route does not tell where a delivery comes from, but a service import leaves its header.
-    #[cold]
-    fn would_forge(&self, ShownSubject(shown): ShownSubject<'_>, header: &[u8]) -> bool {
+    /// Whether the stream could also hold a legitimate message under the subject that a delivery
+    /// shows.
+    pub(crate) fn could_store(&self, ShownSubject(shown): ShownSubject<'_>, routed: &[u8]) -> bool {
+        let account = &self.client.account;
         let mut matches = Matches::new();
-        self.client.account.sublist().match_into(shown, &mut matches);
+        account.sublist().match_into(shown, &mut matches);
         let is_own = |found: &Arc<Subscription>| match &found.to {
             Destination::Internal(endpoint) => endpoint.client.id == self.client.id,
             _ => false,
         };
-        matches.plain().iter().any(is_own) || headers::has_value(header, headers::REQUEST_INFO)
+        matches.plain().iter().any(is_own) || account.stream_facts.has_other_subjects(routed)
     }
 
     /// Stages a message for the inbox.
@@ -283,15 +280,10 @@ impl Endpoint {
     ) -> Result<(), NotTaken> {
         let client = &self.client;
         let own = !origin.echo && origin.id == client.id;
-        let published;
-        let message = match (self.options.takes, message.shown) {
-            (Takes::Routed, _) if message.is_delivery() => return Err(NotTaken::Unwanted),
-            (Takes::Stored, Some(shown)) if self.would_forge(shown, message.header()) => {
-                published = message.as_publish();
-                &published
-            }
-            _ => message,
-        };
+        if self.options.takes == Takes::Routed && message.is_delivery() {
+            client.account.intervene(Intervention::DeliveryAsRequest, message.routed_by());
+            return Err(NotTaken::Unwanted);
+        }
 
         // The publisher's own server has served it; it is here for another subscriber.
         if self.options.is_everywhere && matches!(origin.kind, Kind::Router | Kind::Gateway) {

@@ -2,7 +2,6 @@
 
 use super::client::Client;
 use super::link_shares::{LinkShares, OutputLevel, SHARE_BYTES};
-use crate::base::logging::Level;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject};
 use crate::core::peers::link::Link;
@@ -10,11 +9,12 @@ use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
+use jetstream::intervention::Intervention;
 use jetstream::reserved::{Sender, is_api, is_jetstream_request};
 use parser::line::has_no_separator;
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The largest payload that is put in the buffer that is kept for the next message.
 const KEPT_BYTES: usize = SHARE_ABOVE_BYTES * 16;
@@ -135,18 +135,18 @@ impl Publisher {
         let Outgoing { subject, reply, header, body } = *message;
         // These come from requests, files and other servers' replies, not from a control line, and
         // a subscriber may be in another account.
+        let routed = route.unwrap_or(subject);
         if ![subject, reply, route.unwrap_or_default()].into_iter().all(has_no_separator) {
-            self.warn_not_sent(account, "a subject contains white space");
+            account.intervene(Intervention::LinkLimit, routed);
             return false;
         }
-        let routed = route.unwrap_or(subject);
         // Other kinds of server let such reply subjects in, and have stored such deliver subjects.
         let answers_to_api =
             is_api(routed) && origin.kind == Kind::JetStream && !is_jetstream_request(reply);
         if (answers_to_api || !sender.may_publish(routed))
             && !self.server.is_system_account(account)
         {
-            self.warn_not_sent(account, "its subject is reserved for servers");
+            account.intervene(Intervention::ReservedSubject, routed);
             return false;
         }
 
@@ -214,13 +214,6 @@ impl Publisher {
         }
     }
 
-    #[cold]
-    fn warn_not_sent(&self, account: &Account, why: &str) {
-        let name = &account.name;
-        let text = format!("Message in account {name:?} not sent: {why}");
-        self.server.log.limited(Level::Warn, Instant::now(), format_args!("{text}"));
-    }
-
     /// See [`Fanout::knows_listener`].
     pub fn knows_listener(&self, account: &Account, subject: &[u8]) -> bool {
         self.fanout.knows_listener(account, subject)
@@ -236,7 +229,7 @@ impl Publisher {
     }
 
     /// Whether `bytes` more for `subject` would bring a link close to being closed as a slow
-    /// consumer. The first time in a while, that is logged.
+    /// consumer. The caller must then drop the message, which this function has recorded.
     pub fn would_overrun_link(&self, account: &Account, subject: &[u8], bytes: usize) -> bool {
         let limit =
             || usize::try_from(self.server.options().max_pending / 8 * 7).unwrap_or(usize::MAX);
@@ -246,7 +239,7 @@ impl Publisher {
             .fanout
             .any_receiver(account, subject, |it| it.link().is_some_and(|link| is_full(link)));
         if overruns {
-            self.warn_not_sent(account, "the queue of a link is nearly full");
+            account.intervene(Intervention::Overload, subject);
         }
         overruns
     }

@@ -1,7 +1,7 @@
 //! Which messages may go out on a link. Its reactor replaces the rules; every publisher reads them.
 
 use cluster::links::gateways::optimistic::Refusals;
-use cluster::links::leafnodes::rules::{Groups, Subjects};
+use cluster::links::leafnodes::rules::{Groups, Subjects, is_mqtt};
 use cluster::links::permissions::Permissions;
 use parking_lot::RwLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,6 +56,12 @@ impl Filter {
                 Rules::Leaf(subjects) => subjects.allow_message(subject),
                 Rules::Gateway(refusals) => refusals.sends(account, subject),
             }
+    }
+
+    /// Whether a leafnode's permissions forbid a subject of MQTT, which the Go server would send.
+    pub fn is_stricter_than_go(&self, subject: &[u8]) -> bool {
+        is_mqtt(subject)
+            && matches!(&*self.rules.read(), Rules::Leaf(subjects) if subjects.needs_grant(subject))
     }
 
     /// The queue groups for which a message may go out.

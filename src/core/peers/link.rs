@@ -13,6 +13,7 @@ use cluster::links::forwarding::Side;
 use cluster::links::leafnodes::rules::{mqtt_records, without_route};
 use cluster::links::watchdog::Health;
 use eventloop::{Egress, Stager};
+use jetstream::intervention::Intervention;
 use parking_lot::Mutex;
 use parser::headers;
 use parser::link::encode::MessageLine;
@@ -289,13 +290,19 @@ impl Link {
         share: Share<'_>,
     ) -> Option<usize> {
         let subject = message.routed_by();
-        if subject.is_empty()
-            || self.egress.is_closed()
-            || (queues.is_empty()
-                && !self.filter.sends(account.name.as_bytes(), subject)
-                && !self.takes_response(subject))
-            || self.peer.as_ref().is_some_and(|peer| is_unreadable(peer, message))
+        if subject.is_empty() || self.egress.is_closed() {
+            return None;
+        }
+        if queues.is_empty()
+            && !self.filter.sends(account.name.as_bytes(), subject)
+            && !self.takes_response(subject)
         {
+            if self.filter.is_stricter_than_go(subject) {
+                account.intervene(Intervention::LeafnodePermission, subject);
+            }
+            return None;
+        }
+        if self.peer.as_ref().is_some_and(|peer| is_unreadable(peer, message)) {
             return None;
         }
 
@@ -387,7 +394,7 @@ impl Link {
             queues
         };
         let marked: Vec<&[u8]>;
-        let queues = if origin.shows_forbidden && message.shown.is_some() {
+        let queues = if origin.shows_forbidden && message.shown.is_some() && self.has_extensions {
             marked = [queues, FORBIDDEN_MARK.as_slice()].concat();
             marked.as_slice()
         } else {
@@ -405,7 +412,7 @@ impl Link {
             header_len: message.header_len - skip,
             size,
         };
-        let checked = self.limits.check_message(&account.name, &line)?;
+        let checked = self.limits.check_message(account, &line)?;
         if self.log.traces() {
             let payload = message.payload_crlf.get(skip..message.len()).unwrap_or_default();
             self.log.sent_message(checked, payload, line.header_len);

@@ -1,7 +1,9 @@
 //! What the server at the other end of a link accepts without closing the link.
 
 use crate::base::logging::{Level, Logger};
+use crate::core::account::Account;
 use crate::core::server::ServerCore;
+use jetstream::intervention::Intervention;
 use parser::compat::quote::quote_bytes;
 use parser::line::link_control_line_limit;
 use parser::link::counted_size;
@@ -45,30 +47,30 @@ impl LinkLimits {
     #[inline(always)]
     pub fn check_message<'a>(
         &self,
-        account: &str,
+        account: &Account,
         line: &'a MessageLine<'a>,
     ) -> Option<CheckedLine<'a>> {
         let max = self.max_payload.load(Ordering::Relaxed);
         let is_too_large = line.size > max
             && (self.counts_headers.load(Ordering::Relaxed)
                 || counted_size(line.header_len, line.size) > max);
-        let checked = if is_too_large {
-            Err(EncodeError::PayloadTooLarge)
-        } else {
-            line.check(self.max_line)
-        };
-        checked.map_err(|error| self.warn("Message", account, line.subject, error)).ok()
+        let checked = if is_too_large { None } else { line.check(self.max_line).ok() };
+        if checked.is_none() {
+            account.intervene(Intervention::LinkLimit, line.subject);
+        }
+        checked
     }
 
     /// Whether the peer accepts an interest of `account`.
     pub fn accepts_interest(&self, account: &str, line: &InterestLine<'_>) -> bool {
         let checked = line.check(self.max_line);
-        checked.map_err(|error| self.warn("Subscription", account, line.subject, error)).is_ok()
+        checked.map_err(|error| self.warn(account, line.subject, error)).is_ok()
     }
 
     #[cold]
-    fn warn(&self, what: &str, account: &str, subject: &[u8], error: EncodeError) {
-        let text = format!("{what} of account {account:?} not sent to another server: {error}");
+    fn warn(&self, account: &str, subject: &[u8], error: EncodeError) {
+        let text =
+            format!("Subscription of account {account:?} not sent to another server: {error}");
         let subject = quote_bytes(subject.get(..MAX_LOGGED_BYTES).unwrap_or(subject));
         self.log.limited_by_key(
             Level::Warn,

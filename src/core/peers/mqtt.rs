@@ -45,6 +45,9 @@ pub(crate) const PUBLISH: &[u8] = b"Nmqtt-Pub";
 /// The beginning of every message that a server has made of a PUBLISH.
 pub(crate) const START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
 
+/// The stream of the messages with QoS 1 and 2.
+pub(crate) const MESSAGES_STREAM: &str = "$MQTT_msgs";
+
 /// Before the subject of a message in the stream `$MQTT_msgs`.
 pub const MESSAGES_PREFIX: &str = "$MQTT.msgs.";
 

@@ -112,6 +112,7 @@ impl ServerCore {
         let settings = Settings::from_options(&options);
         let random = u64::from_le_bytes(random_bytes()?);
         let accounts = Accounts::new(&options, random)?;
+        accounts.interventions().log_to(&log);
         let authenticator = {
             let account = |name: Option<&str>| {
                 let found = name.and_then(|name| accounts.get(name));

@@ -19,6 +19,7 @@ use ahash::RandomState;
 use bytes::Bytes;
 use jetstream::api::subjects::is_served_by_asset;
 use jetstream::config::StreamConfig;
+use jetstream::intervention::Intervention;
 use jetstream::rate_limit::RateLimit;
 use jetstream::shard::{
     AssetId, ClientId, ConsumerId, Delivery, GroupId, Host, Level, Outgoing, RestoreId, SnapshotId,
@@ -601,8 +602,10 @@ impl Host for Driver<'_> {
         self.publisher.server().links.nearest_clusters()
     }
 
-    fn limit_rate(&mut self, account: &str, stream: &str, config: Option<&StreamConfig>) {
+    fn stream_changed(&mut self, account: &str, stream: &str, config: Option<&StreamConfig>) {
         let Some(account) = self.publisher.server().account(account) else { return };
+        account.stream_facts.update(stream, config);
+
         let (subjects, limit) = config
             .map(|config| (config.subjects.clone(), RateLimit::of_stream(config).0))
             .unwrap_or_default();
@@ -655,6 +658,12 @@ impl Host for Driver<'_> {
 
     fn is_turn_over(&self) -> bool {
         self.turn_ends.is_some_and(|end| Instant::now() >= end)
+    }
+
+    fn intervene(&mut self, account: &str, reason: Intervention, subject: &[u8]) {
+        if let Some(account) = self.publisher.server().account(account) {
+            account.intervene(reason, subject);
+        }
     }
 
     fn warn_rate_limited(&mut self, text: &str) {

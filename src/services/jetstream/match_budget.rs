@@ -11,17 +11,16 @@
 //! Invariants: the messages of an account keep their order, except those of RAFT groups. These and
 //! the system account's are never deferred. An account whose calls are all cheap has no entry here.
 
-use crate::base::logging::Level;
 use crate::core::account::Account;
 use crate::core::internal::{Client, Outgoing as Message, Publisher};
 use crate::core::message_trace::{self, Tracer};
 use crate::core::server::ServerCore;
 use ::sublist::steps;
+use jetstream::intervention::Intervention;
 use jetstream::shard::Outgoing;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
 
 /// A call of up to so many steps is not charged: the engine's own budgets allow for it.
 const FREE_STEPS: usize = 256;
@@ -92,7 +91,7 @@ impl MatchBudget {
         if let Some(charged) = self.over_budget(account) {
             let Outgoing { to, subject, reply, header, payload } = message;
             let parts = [to, subject, reply, header, payload].map(<[u8]>::to_vec);
-            return charged.defer(Deferred::Message(from.clone(), parts), publisher.server());
+            return charged.defer(Deferred::Message(from.clone(), parts));
         }
 
         let (spent, is_received) = steps::of(|| send_now(publisher, from, message));
@@ -104,7 +103,7 @@ impl MatchBudget {
     pub fn send_trace(&mut self, publisher: &mut Publisher, tracer: Box<Tracer>) {
         let id = tracer.account().id;
         if let Some(charged) = self.over_budget(tracer.account()) {
-            charged.defer(Deferred::Trace(tracer), publisher.server());
+            charged.defer(Deferred::Trace(tracer));
             return;
         }
 
@@ -197,13 +196,9 @@ impl MatchBudget {
 impl ChargedAccount {
     /// Queues a message. Returns false if there is no room for it.
     #[cold]
-    fn defer(&mut self, message: Deferred, server: &ServerCore) -> bool {
+    fn defer(&mut self, message: Deferred) -> bool {
         if self.deferred_bytes > MAX_DEFERRED_BYTES {
-            let name = &message.account().name;
-            let text = format!(
-                "JetStream drops messages for account {name:?}: matching its subscriptions takes too long"
-            );
-            server.log.limited(Level::Warn, Instant::now(), format_args!("{text}"));
+            message.account().intervene(Intervention::Overload, message.subject());
             return false;
         }
 
@@ -237,6 +232,13 @@ impl Deferred {
         match self {
             Deferred::Message(from, _) => from.account(),
             Deferred::Trace(tracer) => tracer.account(),
+        }
+    }
+
+    fn subject(&self) -> &[u8] {
+        match self {
+            Deferred::Message(_, [to, ..]) => to,
+            Deferred::Trace(tracer) => tracer.destination().as_bytes(),
         }
     }
 

@@ -172,7 +172,14 @@ pub(crate) fn metrics(
 }
 
 fn general(figures: &mut Scrape, server: &ServerServices) {
-    let fields = fields(&varz(server));
+    let mut fields = fields(&varz(server));
+    // One family with a label serves alerts better than one family for each reason.
+    fields.remove("interventions");
+    for (reason, count) in server.core().account_registry().interventions().counts() {
+        let labels = labelled(&[("reason", reason), ("server_id", &figures.name)]);
+        figures.families.counter(SERVER_PREFIX, "interventions", &labels, count);
+    }
+
     figures.numbers("varz", &fields);
     figures.texts(
         "varz",

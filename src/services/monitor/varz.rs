@@ -196,6 +196,11 @@ document! {
         #[serde(skip_serializing_if = "Option::is_none")]
         http_gateway: Option<Value> =
             port.is_set().then(|| json!({"port": port.configured(), "requests": requests})),
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        interventions: BTreeMap<&'static str, u64> = {
+            let counts = server.core().account_registry().interventions().counts();
+            counts.filter(|(_, count)| *count > 0).collect()
+        },
     }
 }
 

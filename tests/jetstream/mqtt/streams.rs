@@ -475,6 +475,48 @@ fn records_of_older_servers_are_taken_over() {
     assert_eq!((device.message(), device.message()).0.brief(), ("foo", "x", 0));
 }
 
+/// The imported message arrived with QoS 0, and its stored copy arrived too.
+#[test]
+fn a_message_of_another_account_arrives_once_whether_or_not_it_is_copied() {
+    let source =
+        json!([{ "name": "$MQTT_msgs", "external": { "api": "A.API", "deliver": "a2b" } }]);
+    let copies = r#"{ stream: { account: A, subject: "$MQTT.msgs.>" } }"#;
+    for (import, sources, qos) in [("", None, 0), ("", Some(source), 1), (copies, None, 1)] {
+        let accounts = format!(
+            r#"accounts {{
+            A {{ jetstream: true, users: [{{ user: a, password: x }}], exports: [
+                {{ service: "$JS.API.>", response_type: stream }}, {{ service: "$JS.FC.>" }}, {{ stream: ">" }}] }}
+            B {{ jetstream: true, users: [{{ user: b, password: x }}], imports: [
+                {{ service: {{ account: A, subject: "$JS.API.>" }}, to: "A.API.>" }}
+                {{ service: {{ account: A, subject: "$JS.FC.>" }} }}
+                {{ stream: {{ account: A, subject: "a2b.>" }} }}
+                {{ stream: {{ account: A, subject: topic }} }}
+                {import}] }} }}"#
+        );
+        let server = start("", &accounts);
+        let connect = |user: &str| Device::connect(&server, &Hello::clean(user).user(user, "x"));
+        let (mut publisher, mut subscriber) = (connect("a"), connect("b"));
+        subscriber.subscribe(&[("topic", 1)]);
+        if let Some(sources) = sources {
+            let mut nats = server.client(r#""user":"b","pass":"x""#);
+            let info = "$JS.API.STREAM.INFO.$MQTT_msgs";
+            let mut config = ask(&mut nats, info, &Value::Null)["config"].clone();
+            config["sources"] = sources;
+            ask(&mut nats, "$JS.API.STREAM.UPDATE.$MQTT_msgs", &config);
+            let mut origin = server.client(r#""user":"a","pass":"x""#);
+            wait_until("the source's consumer", || {
+                let names = ask(&mut origin, "$JS.API.CONSUMER.NAMES.$MQTT_msgs", &Value::Null);
+                (names["total"] == 1).then_some(())
+            });
+        }
+
+        for payload in ["first", "second"] {
+            publisher.publish("topic", 1, false, payload);
+            assert_eq!(subscriber.receive().brief(), ("topic", payload, qos), "{import}");
+        }
+    }
+}
+
 /// What one account retains can be copied to another one, which retains it then.
 #[test]
 fn retained_messages_can_be_copied_from_another_account() {

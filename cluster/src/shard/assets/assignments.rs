@@ -321,7 +321,7 @@ impl Hosting {
         // Rate limits apply on the publisher's server, whichever servers host the stream.
         if let Change::Stream(stream, _) | Change::NoStream(stream, _) = change {
             let config = matches!(change, Change::Stream(..)).then_some(&stream.stream.config);
-            cx.out.limit_rate(stream.account(), stream.name(), config);
+            cx.out.stream_changed(stream.account(), stream.name(), config);
         }
 
         self.fallbacks.follow(change, cx);

@@ -55,7 +55,7 @@ impl Subscriptions {
         let config = stream.config();
         // In a cluster, rate limits follow the assignments, which every server has.
         if cx.settings.clustered.is_none() {
-            cx.out.limit_rate(&self.stream.account, &self.stream.name, Some(config));
+            cx.out.stream_changed(&self.stream.account, &self.stream.name, Some(config));
         }
         // A sealed stream subscribes too, so that publishers get an error.
         self.set_subjects(if stream.leads() { config.subjects.clone() } else { [].into() });
@@ -189,7 +189,7 @@ impl Subscriptions {
         cx: &mut ShardContext<'_>,
     ) {
         if cx.settings.clustered.is_none() {
-            cx.out.limit_rate(&self.stream.account, &self.stream.name, None);
+            cx.out.stream_changed(&self.stream.account, &self.stream.name, None);
         }
         consumers.for_each(|id| self.remove_consumer(id, cx.out));
         for source in &self.sources {

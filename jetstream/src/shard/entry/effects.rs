@@ -180,6 +180,9 @@ impl StreamEntry {
                 StreamEffect::Unsubscribe { id } => self.subscriptions.remove_source(id, cx.out),
                 StreamEffect::OriginGetsChanged => changes_gets = true,
                 StreamEffect::StoreFailed(error) => failed = Some(error),
+                StreamEffect::Intervened { reason, subject } => {
+                    cx.out.intervene(&self.account, reason, &subject)
+                }
                 StreamEffect::Warn(text) => cx.out.warn_rate_limited(&text),
             }
         }

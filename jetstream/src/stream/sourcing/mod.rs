@@ -32,6 +32,7 @@ use super::replicated::Queued;
 use crate::api::error::ErrorKind;
 use crate::config::{StreamConfig, StreamSource};
 use crate::headers;
+use crate::intervention::Intervention;
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -371,11 +372,7 @@ impl Stream {
         }
         if !link.expects(&message.subject) {
             // It counts as lost, so it is never acknowledged.
-            let origin = crate::quote::quote(&link.source.name);
-            self.warn(format!(
-                "JetStream stream '{} > {}' ignores a message of {origin} outside its filters",
-                self.context.account, self.config.name
-            ));
+            self.intervene(Intervention::OutsideFilter, message.subject);
             return;
         }
         match link.kind {

@@ -585,9 +585,7 @@ impl LinkInput for Gateway {
             }
         }
 
-        if origin.shows_forbidden && message.shown.is_some() {
-            fanout.deliver_with_forbidden_subject(io.stager, account, &origin, &message, share);
-        } else if may_be_traced(&message) {
+        if may_be_traced(&message) {
             let subject = message.shown_as();
             state.deliver_traced(fanout, io, account, &origin, &message, subject, |_| true, share);
         } else {

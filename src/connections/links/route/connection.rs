@@ -461,9 +461,7 @@ impl LinkInput for Route {
             origin.redirected = true;
         }
 
-        if origin.shows_forbidden && message.shown.is_some() {
-            fanout.deliver_with_forbidden_subject(io.stager, account, &origin, &message, share);
-        } else if may_be_traced(&message) {
+        if may_be_traced(&message) {
             let subject = message.shown_as();
             // The route's import permissions apply to the trace destination.
             let allows = |to: &[u8]| established.permissions.imports(to);

@@ -89,9 +89,9 @@ pub(super) fn check_consumer(
     check_destination(name, &config.deliver_subject, notes);
     if flows.iter().any(|flow| flow.from == account && covers(&flow.sent, &config.deliver_subject))
     {
-        let text = "some receivers in another account get a delivery without its subject and cannot \
-                    acknowledge it; subscribe to exactly the deliver subject, and see the other cases \
-                    in docs/compatibility.md";
+        let text = "a receiver in another account gets a delivery without its subject if the receiver \
+                    also listens on that subject; import the stream's subjects too, or \
+                    subscribe to exactly the deliver subject";
         notes.may_break(name, text);
     }
 }

@@ -9,6 +9,7 @@ use crate::core::subscription::is_too_deep;
 use cluster::links::forwarding::Detours;
 use cluster::links::gateways::replies::routed_reply;
 use jetstream::consumer::Unserved;
+use jetstream::intervention::Intervention;
 use jetstream::reserved::Sender;
 use parser::compat::quote::quote_bytes;
 
@@ -80,15 +81,6 @@ impl Leaf {
             });
         }
         publisher.hand_over();
-    }
-
-    /// Logs a forbidden message that a well-behaved server may send. The link stays, because that
-    /// server has other clients too.
-    #[cold]
-    fn drop_forbidden(&self, subject: &[u8]) {
-        let text = "Publish Violation - Subject";
-        let quoted = quote_bytes(subject);
-        self.shared.limited_warn(text, format_args!("{text} {quoted}"));
     }
 
     /// Handles a subscription or message that the peer has no permission for: a hub closes the
@@ -189,8 +181,13 @@ impl LinkInput for Leaf {
             if !responses.is_some_and(|a| a.lock().takes_reply(plain, Instant::now())) {
                 // A grant can expire here while the response is in transit.
                 let may_be_late = responses.is_some() && established.link.has_extensions;
-                if may_be_late || rules::is_ack_or_response(message.subject) {
-                    return self.drop_forbidden(message.subject);
+                // A well-behaved server may send these, and has other clients too: the link stays.
+                if may_be_late
+                    || rules::is_ack_or_response(message.subject)
+                    || rules::is_mqtt(message.subject)
+                {
+                    let reason = Intervention::LeafnodePermission;
+                    return established.account.intervene(reason, message.subject);
                 }
                 return self.violation(io, "Publish", message.subject);
             }
@@ -232,7 +229,7 @@ impl LinkInput for Leaf {
             && self.permissions.is_some()
             && !established.rules.taken.allow_mapped(subject, &mapped, self.is_strict)
         {
-            return self.drop_forbidden(&mapped);
+            return account.intervene(Intervention::LeafnodePermission, &mapped);
         }
 
         let mut origin = Origin {
@@ -250,13 +247,12 @@ impl LinkInput for Leaf {
         let mut message = if is_mapped { received.routed_to(&mapped) } else { received };
         if !established.trust.allows(server.core(), &established.link, &message) {
             // The link stays: a wildcard subscription here draws the peer's own RAFT messages.
-            let text = "Message dropped: its subject or reply subject is reserved for servers";
-            return self.shared.limited_warn(text, format_args!("{text}"));
+            return account.intervene(Intervention::ReservedSubject, message.routed_by());
         }
 
         let to = routed_reply(message.routed_by()).map_or(message.routed_by(), |way| way.subject);
         if to == callout::SUBJECT.as_bytes() && !self.may_request_callouts(account) {
-            return self.drop_forbidden(to);
+            return account.intervene(Intervention::ReservedSubject, to);
         }
 
         // Whoever answers publishes on the reply subject with its own rights. The deliveries of the
@@ -266,9 +262,7 @@ impl LinkInput for Leaf {
             && !established.rules.taken.allow_message(reply)
             && reaches_consumer_leader(account, reply)
         {
-            let text = "Publish Violation - Reply";
-            let quoted = quote_bytes(reply);
-            return self.shared.limited_warn(text, format_args!("{text} {quoted}"));
+            return account.intervene(Intervention::AckCollision, reply);
         }
 
         let check = |of: &Permissions| {
@@ -334,9 +328,7 @@ impl LinkInput for Leaf {
             }
         }
 
-        if origin.shows_forbidden && shown.is_some() {
-            fanout.deliver_with_forbidden_subject(io.stager, account, &origin, &message, share);
-        } else if message.header_len == 0 {
+        if message.header_len == 0 {
             fanout.deliver(io.stager, account, &origin, &message, share);
         } else if may_be_traced(&message) {
             // The peer's publish permissions apply to the trace destination.

@@ -1,0 +1,51 @@
+//! What delivery needs to know about the configurations of an account's streams.
+//!
+//! JetStream reports every change, on a single server and on all JetStream servers of a cluster.
+
+use super::stream_table::StreamTable;
+use crate::core::peers::mqtt::MESSAGES_STREAM;
+use jetstream::config::StreamConfig;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// See the module.
+#[derive(Default)]
+pub struct StreamFacts {
+    /// The streams for which [`StreamFacts::has_other_subjects`] holds.
+    with_other_subjects: StreamTable<()>,
+    mqtt_has_no_sources: AtomicBool,
+}
+
+impl StreamFacts {
+    /// Records a stream's new configuration, or `None` if the stream was removed.
+    pub fn update(&self, name: &str, config: Option<&StreamConfig>) {
+        if name == MESSAGES_STREAM {
+            let has_no_sources = config.is_some_and(|config| config.sources.is_empty());
+            self.mqtt_has_no_sources.store(has_no_sources, Ordering::Relaxed);
+        }
+
+        match config {
+            Some(config) if !config.sources.is_empty() || transforms_partly(config) => {
+                self.with_other_subjects.insert(name, &config.subjects, Arc::new(()));
+            }
+            _ => self.with_other_subjects.remove(name),
+        }
+    }
+
+    /// Whether the stream that listens on `subject` also stores messages under subjects that it does
+    /// not listen on: those of its sources, or the results of a transform that other subjects bypass.
+    pub(crate) fn has_other_subjects(&self, subject: &[u8]) -> bool {
+        self.with_other_subjects.of_subject(subject).is_some()
+    }
+
+    /// Whether the stream of MQTT's QoS 1 and 2 messages is known to have no sources. A server that
+    /// uses the JetStream of other servers does not know.
+    pub(crate) fn mqtt_has_no_sources(&self) -> bool {
+        self.mqtt_has_no_sources.load(Ordering::Relaxed)
+    }
+}
+
+fn transforms_partly(config: &StreamConfig) -> bool {
+    let transform = config.subject_transform.as_ref();
+    transform.is_some_and(|transform| !matches!(transform.source.as_str(), "" | ">"))
+}

@@ -1,0 +1,138 @@
+//! Where the acknowledgement of another account's message goes.
+//!
+//! The sender chooses the reply subject, and the receiver publishes there in its own account. So a
+//! stream's acknowledgement must reach only the publisher's account, and a subscriber's
+//! acknowledgement of a delivery must reach no other consumer than the sender.
+
+use super::subjects::ACK_PREFIX;
+use super::{Kind, Message};
+use crate::core::account::{Account, StreamImport};
+use crate::core::subscription::{Destination, Shadow, Subscription};
+use ::sublist::subject::match_literal;
+use ::sublist::{Matches, Subscription as _};
+use jetstream::consumer::subjects::{ack_address_of_v2, address};
+use jetstream::intervention::Intervention;
+use jetstream::reserved::Sender;
+use std::sync::Arc;
+
+/// The reply subject that a part of the server gets with a message of a stream import.
+pub(super) enum Acknowledged {
+    /// The publisher's reply subject.
+    Unchanged,
+    /// No reply subject.
+    Never,
+    /// A subject that leads only to the publisher's account; see [`destination`].
+    On(Vec<u8>),
+}
+
+/// Decides where the importer acknowledges `message`. `random` seeds the importer's reply prefix.
+///
+/// If the importer exports the reply subject as a stream, the subject may be an inbox of the
+/// exporter, or an event of the importer that the exporter wants to forge. So the stream does not
+/// publish there. The replacement is `<prefix of responses><id of the exporter>.<reply subject>`. It
+/// needs no entry in the table of responses, which messages without an acknowledgement would fill.
+pub(super) fn acknowledged(shadow: &Shadow, message: &Message<'_>, random: u64) -> Acknowledged {
+    let (importer, exporter, reply) = (&shadow.importer, &shadow.import.exporter, message.reply);
+    if !shadow.parent.is_of_stream() || reply.is_empty() || importer.id == exporter.id {
+        return Acknowledged::Unchanged;
+    }
+    if message.is_delivery() {
+        // A consumer would ignore the stream's acknowledgement anyway.
+        return Acknowledged::Never;
+    }
+    if imports_service(importer, exporter, reply) {
+        return Acknowledged::Unchanged;
+    }
+    if import_back(importer, exporter, reply).is_some() {
+        let id = format!("{}.", exporter.id);
+        return Acknowledged::On(
+            [importer.responses(random).prefix(), id.as_bytes(), reply].concat(),
+        );
+    }
+
+    // The reply subjects of MQTT and of dead letters have the same form in every account.
+    if Sender::Client.may_use_reply(reply) && importer.sublist().has_interest(reply) {
+        importer.intervene(Intervention::UnansweredImport, message.routed_by());
+    }
+    Acknowledged::Never
+}
+
+/// Returns the account and the subject that an [`Acknowledged::On`] subject of `importer` leads to.
+/// Returns `None` for other subjects, and if one of the two imports has been removed.
+pub(super) fn destination(importer: &Account, subject: &[u8]) -> Option<(Arc<Account>, Vec<u8>)> {
+    let rest = subject.strip_prefix(importer.existing_responses()?.prefix())?;
+    let (id, reply) = rest.split_at(memchr::memchr(b'.', rest)?);
+    let id: u32 = str::from_utf8(id).ok()?.parse().ok()?;
+    let reply = reply.strip_prefix(b".")?;
+
+    let imports = importer.stream_imports();
+    let exporter = &imports.iter().find(|import| import.exporter.id == id)?.exporter;
+    let back = import_back(importer, exporter, reply)?;
+    Some((exporter.clone(), back.delivered_subject(reply)))
+}
+
+/// The stream import by which `exporter` gets the messages that `importer` publishes on `reply`.
+fn import_back(importer: &Account, exporter: &Account, reply: &[u8]) -> Option<Arc<StreamImport>> {
+    let leads_back = |back: &&Arc<StreamImport>| {
+        back.exporter.id == importer.id && match_literal(reply, &back.from)
+    };
+    exporter.stream_imports().iter().find(leads_back).cloned()
+}
+
+fn imports_service(importer: &Account, exporter: &Account, subject: &[u8]) -> bool {
+    importer.service_imports().iter().any(|import| {
+        matches!(&import.to, Destination::Service(service) if service.exporter.id == exporter.id)
+            && match_literal(subject, import.subject())
+    })
+}
+
+/// Whether `reply` is the reply subject of a delivery from `sender`, and a service of `account` that
+/// answered it would acknowledge a message of a consumer that is not in the sender's account.
+pub(super) fn reaches_other_consumer(account: &Account, sender: &Account, reply: &[u8]) -> bool {
+    if !reply.starts_with(ACK_PREFIX) || account.id == sender.id {
+        return false;
+    }
+    // The fallback stands for a consumer that has no leader at the moment.
+    if reaches_consumer_leader(account, reply)
+        || address(reply).is_some_and(|address| account.fallbacks.get(address).is_some())
+    {
+        return true;
+    }
+    if imports_service(account, sender, reply) {
+        return false;
+    }
+
+    // The consumer may also be on a leafnode, or in a third account.
+    let mut matches: Matches<Arc<Subscription>> = Matches::new();
+    account.sublist().match_into(reply, &mut matches);
+    matches.plain().iter().any(|found| match &found.to {
+        Destination::Service(_) => true,
+        Destination::Link(_) | Destination::Shadow(_) => found.subject().starts_with(ACK_PREFIX),
+        Destination::Client(_)
+        | Destination::Mqtt(_)
+        | Destination::Internal(_)
+        | Destination::Responses(_) => false,
+    })
+}
+
+/// Whether an answer to `reply` is an acknowledgement for a consumer that runs on this server, or in
+/// its cluster or super-cluster. One on a leafnode does not count, even if it has the same domain.
+pub(crate) fn reaches_consumer_leader(account: &Account, reply: &[u8]) -> bool {
+    let Some(address) = address(reply) else { return false };
+    let mut matches: Matches<Arc<Subscription>> = Matches::new();
+    account.sublist().match_into(reply, &mut matches);
+
+    // The interest of another server may also be that of a client, or of a leafnode behind a gateway.
+    let is_assigned = || {
+        let is_known = |address: &[u8]| account.fallbacks.get(address).is_some();
+        is_known(address) || ack_address_of_v2(reply).is_some_and(|it| is_known(it.as_bytes()))
+    };
+    let mut addressed = matches.plain().iter().filter(|it| it.subject().starts_with(address));
+    addressed.any(|found| match &found.to {
+        Destination::Internal(endpoint) => !endpoint.stores(),
+        Destination::Link(remote) => {
+            remote.link.kind != Kind::Leaf && found.origin().is_empty() && is_assigned()
+        }
+        _ => false,
+    })
+}
