@@ -15,10 +15,11 @@
 mod replicated;
 
 use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, has_argument, start};
+use jetstream::admission::{Cause, Receiver};
 use jetstream::api::responses::AccountLimits;
 use jetstream::shard::accounts::usage::UNTIERED;
 use jetstream::shard::{AccountSpec, shard_of_stream};
-use nats_server::core::internal::{Outgoing, SubscribeOptions, Takes, Wake};
+use nats_server::core::internal::{Outgoing, SubscribeOptions, Wake};
 use nats_server::server::Server;
 use nats_server::services::jetstream::LongestStep;
 use nats_server::services::monitor::jsz::{JszOptions, RequestedDetails, jsz};
@@ -249,7 +250,7 @@ impl Publisher {
                 archive.extend_from_slice(&chunk);
                 if !reply.is_empty() {
                     let ack = Outgoing { subject: &reply, ..Outgoing::default() };
-                    self.context.publisher.publish(&self.client, &ack);
+                    self.context.publisher.publish(&self.client, Cause::Request, &ack);
                 }
             }
         }
@@ -533,7 +534,7 @@ fn with_backlogs(
     bench.measure("backlog/start_account", || then_wait(start_account(server)))?;
     bulk.ask_for(&delete, "", 1)?;
 
-    let options = SubscribeOptions { takes: Takes::Shown, ..SubscribeOptions::default() };
+    let options = SubscribeOptions::of(Receiver::Source);
     let deliveries = bulk.client.subscribe_as(b"old", None, 3, options)?;
     let push = |to: &str| format!(r#"{explicit},"deliver_subject":"{to}""#);
     bulk.set_consumer(&push("old"))?;

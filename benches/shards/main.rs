@@ -10,14 +10,13 @@ mod scaling;
 #[path = "../support/mod.rs"]
 mod support;
 
+use jetstream::admission::{Cause, Receiver};
 use nats_server::base::config::environment::ProcessEnvironment;
 use nats_server::base::config::options::Options;
 use nats_server::base::logging::Logger;
 use nats_server::core::account::Account;
 use nats_server::core::delivery::Kind;
-use nats_server::core::internal::{
-    Client, Context, Inbox, Outgoing, SubscribeOptions, Takes, Wake,
-};
+use nats_server::core::internal::{Client, Context, Inbox, Outgoing, SubscribeOptions, Wake};
 use nats_server::server::Server;
 use std::io::Write;
 use std::sync::Arc;
@@ -43,7 +42,7 @@ impl Publisher {
     fn new(server: &Server, account: &Arc<Account>, name: &str) -> Fallible<Publisher> {
         let inbox = Inbox::new();
         let client = Client::new(server.core(), Kind::JetStream, account, &inbox);
-        let options = SubscribeOptions { takes: Takes::Shown, ..SubscribeOptions::default() };
+        let options = SubscribeOptions::of(Receiver::Source);
         client.subscribe_as(format!("_INBOX.{name}.*").as_bytes(), None, 1, options)?;
         let context = Context::new(server.core().clone(), inbox);
         Ok(Publisher { context, client, name: name.to_owned(), sent: 0, reply: Vec::new() })
@@ -59,7 +58,7 @@ impl Publisher {
         self.reply.clear();
         write!(self.reply, "_INBOX.{}.{}", self.name, self.sent)?;
         let message = Outgoing { subject: subject.as_bytes(), reply: &self.reply, header, body };
-        let is_taken = self.context.publisher.publish(&self.client, &message);
+        let is_taken = self.context.publisher.publish(&self.client, Cause::Request, &message);
         if is_taken { Ok(()) } else { Err(format!("nobody takes {subject}").into()) }
     }
 

@@ -89,10 +89,21 @@ interventions! {
         "A message was dropped, because its subject or reply subject is reserved for servers",
         "use an ordinary subject";
 
-    /// A consumer delivered to a subject on which the server serves requests.
-    DeliveryAsRequest = "delivery_as_request",
-        "A consumer's delivery was not passed to a service of the server",
-        "use an ordinary deliver subject";
+    /// See [`crate::admission`].
+    NotARequest = "not_a_request",
+        "A response, a delivery or a copy was not passed to a service of the server",
+        "use an ordinary reply subject or destination";
+
+    /// See [`crate::admission`].
+    UnstoredAnswer = "unstored_answer",
+        "A stream did not store a response, because the requester has chosen the response's subject",
+        "use a reply subject that no stream listens on, or one that begins with _INBOX";
+
+    /// The consumer would publish where its creator may not.
+    ForeignDeadLetters = "foreign_dead_letters",
+        "A request through a service import was refused, because the requester may not publish to \
+         the consumer's dead_letter_subject",
+        "import that subject as a service under the same name, and allow it for the user";
 
     /// Permissions also apply to acknowledgements, responses, mapped subjects and MQTT's subjects.
     LeafnodePermission = "leafnode_permission",

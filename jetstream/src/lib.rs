@@ -23,6 +23,7 @@
 #![deny(unsafe_code)]
 #![warn(unreachable_pub)]
 
+pub mod admission;
 pub mod api;
 pub mod backup;
 pub mod config;

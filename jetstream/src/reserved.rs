@@ -3,8 +3,9 @@
 //! Invariant: a message is checked where it enters an account, under the subject that it has after
 //! mappings and imports. Routes and gateways carry only what their servers have checked.
 //!
-//! Permissions do not apply to reply subjects and destinations, and whoever sends there has its own
-//! rights. So neither may be a subject on which a message is a command.
+//! Permissions do not apply to reply subjects and destinations. This server's own receivers refuse
+//! what is sent there ([`crate::admission`]), but an application or a Go server would answer with its
+//! own rights. So neither may be a subject on which a message is a command.
 //!
 //! `$JSC.` and the rest of `$SYS.` need no rule: servers take commands on them only in the system
 //! account.
@@ -129,13 +130,6 @@ pub fn is_api(subject: &[u8]) -> bool {
         Some(b"ACK" | b"FC") => false,
         _ => matches!(tokens.next(), Some(b"API")),
     }
-}
-
-/// Whether a message that JetStream sends with this reply subject is a request: that of a mirror or
-/// source, or one that it passes on. All its other messages may go where a tenant has said.
-#[inline]
-pub fn is_jetstream_request(reply: &[u8]) -> bool {
-    !reply.is_empty() && !reply.starts_with(b"$JS.")
 }
 
 /// Go servers also remove `$GR.`, the older form.

@@ -11,6 +11,7 @@ use crate::core::delivery::Kind;
 use crate::core::internal::{self, Inbox, Outgoing, Publisher};
 use crate::core::server::ServerCore;
 use eventloop::{Reactor, Token};
+use jetstream::admission::{Cause, Receiver};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -330,7 +331,7 @@ fn no_answer_reaches_the_api_under_any_name() {
     let mut rig = Rig::new(
         r#"accounts {
           V { users: [{ user: v, password: p }], exports: [{ service: "$JS.API.>" }, { service: echo }] }
-          A { users: [{ user: a, password: p }], imports: [
+          A { users: [{ user: a, password: p, permissions: { publish: echo } }], imports: [
             { service: { account: V, subject: "$JS.API.>" }, to: "v.>" }
             { service: { account: V, subject: echo } }
           ] }
@@ -346,18 +347,23 @@ fn no_answer_reaches_the_api_under_any_name() {
     let shard = internal::Client::new(&core, Kind::JetStream, &account, &Inbox::new());
     let mut publisher = Publisher::new(core);
     for (subject, api) in [("$JS.API.STREAM.DELETE.S", tenant), ("v.STREAM.DELETE.S", victim)] {
-        for (reply, arrives) in [("", false), ("$JS.FC.S.c.x", false), ("$JSC.R.x", true)] {
+        for (cause, reply, arrives) in [
+            (Cause::Answer, "", false),
+            (Cause::Delivery, "$JS.FC.S.c.x", false),
+            (Cause::Request, "$JSC.R.x", true),
+        ] {
             let message = Outgoing {
                 subject: subject.as_bytes(),
                 reply: reply.as_bytes(),
                 ..Outgoing::default()
             };
-            publisher.publish(&shard, &message);
+            publisher.publish(&shard, cause, &message);
             publisher.hand_over();
             assert_eq!(rig.ask(api, "").contains("DELETE"), arrives, "{subject} {reply}");
         }
     }
 
+    // A service's response has the rights of the requester, who may not call the API.
     rig.ask(victim, "SUB echo 2\r\n");
     rig.ask(tenant, "PUB echo v.STREAM.DELETE.S 0\r\n\r\n");
     let request = rig.ask(victim, "");
@@ -622,7 +628,7 @@ mod shards {
         let mut publisher = Publisher::new(rig.server.core().clone());
         let message = Outgoing { subject: b"out", body: b"ok", ..Outgoing::default() };
         for _ in 0..3 {
-            assert!(publisher.publish(&shard, &message));
+            assert!(publisher.publish(&shard, Cause::Request, &message));
         }
         assert_eq!(counted(), [0, 0]);
         publisher.hand_over();
@@ -647,11 +653,11 @@ mod shards {
             let mut publisher = Publisher::new(rig.server.core().clone());
             let reply = Outgoing { subject: reply.as_bytes(), ..Outgoing::default() };
             rig.ask(requester, &format!("{subscribe}\r\n"));
-            assert!(publisher.publish(&shard, &reply));
+            assert!(publisher.publish(&shard, Cause::Request, &reply));
             assert!(publisher.knows_listener(shard.account(), reply.subject), "{subscribe}");
             rig.ask(requester, &format!("{unsubscribe}\r\n"));
             assert!(!publisher.knows_listener(shard.account(), reply.subject), "{unsubscribe}");
-            assert!(!publisher.publish(&shard, &reply));
+            assert!(!publisher.publish(&shard, Cause::Request, &reply));
             assert!(!publisher.knows_listener(shard.account(), reply.subject), "{unsubscribe}");
         }
     }
@@ -673,9 +679,8 @@ mod full_inboxes {
     fn rig_with_shard(config: &str) -> (Rig, Arc<Inbox>) {
         let (rig, inbox) = (Rig::new(config), Inbox::with_priority());
         let shard = rig.internal_client(&inbox);
-        let stream =
-            SubscribeOptions { takes: internal::Takes::Stored, ..SubscribeOptions::default() };
-        let raft = SubscribeOptions { has_priority: true, ..SubscribeOptions::default() };
+        let stream = SubscribeOptions::of(Receiver::Stream);
+        let raft = SubscribeOptions::of(Receiver::Peer);
         shard.subscribe_as(b"orders", None, 1, stream).expect("subscribes");
         shard.subscribe_as(b"raft", None, 2, raft).expect("subscribes");
         shard.subscribe(b"acks", None, 3).expect("subscribes");
@@ -686,7 +691,7 @@ mod full_inboxes {
     /// share one payload.
     fn fill(rig: &Rig, subject: &str, bytes: usize) -> usize {
         let thread = rig.internal_client(&Inbox::new());
-        fill_as(&thread.origin(), rig, subject, bytes)
+        fill_as(&thread.origin(Cause::Request), rig, subject, bytes)
     }
 
     fn fill_as(origin: &delivery::Origin<'_>, rig: &Rig, subject: &str, bytes: usize) -> usize {
@@ -754,7 +759,7 @@ mod full_inboxes {
         let own = Outgoing { subject: b"orders", ..Outgoing::default() };
         let thread = rig.internal_client(&Inbox::new());
         assert!(
-            Publisher::new(rig.server.core().clone()).publish(&thread, &own),
+            Publisher::new(rig.server.core().clone()).publish(&thread, Cause::Request, &own),
             "there is room left"
         );
         rig.ask(route, "RMSG $G acks 0\r\n\r\n");

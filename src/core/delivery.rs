@@ -9,6 +9,7 @@
 //! `connections/tests.rs`.
 
 mod acknowledgements;
+mod admission;
 mod conversions;
 mod encoding;
 mod fallback;
@@ -22,8 +23,8 @@ mod routed_replies;
 mod subjects;
 
 pub(crate) use acknowledgements::reaches_consumer_leader;
+pub(crate) use admission::{is_admitted, may_enter};
 pub use owned::OwnedMessage;
-pub(crate) use subjects::FORBIDDEN_MARK;
 pub use subjects::{RoutedSubject, ShownSubject};
 
 use crate::core::account::{Account, TrafficBatch};
@@ -39,6 +40,7 @@ use cluster::links::forwarding::{Detours, Served, Side, Source, serve_group, tak
 use conversions::Conversions;
 use encoding::stage_message;
 use eventloop::Stager;
+use jetstream::admission::{Cause, Via};
 use links::{ForwardedTraffic, LinkTargets, add_expected_link, add_link, target};
 use parser::encode::decimal;
 use queues::{QueueLookups, device_with_room};
@@ -101,6 +103,10 @@ pub struct Origin<'a> {
     pub kind: Kind,
     /// The id of the connection.
     pub id: u64,
+    /// Why the message was sent.
+    pub cause: Cause,
+    /// How the message has entered the account in which it is being delivered.
+    pub via: Via,
     /// Whether it wants its own messages back.
     pub echo: bool,
     /// For a leafnode: this server is the spoke on that link.
@@ -117,9 +123,6 @@ pub struct Origin<'a> {
     pub redirected: bool,
     /// A mapping has changed its subject, so the sender could not know of the queue groups.
     pub mapped: bool,
-    /// A service import on this server has written its `Nats-Request-Info` header. Otherwise that
-    /// header is whatever the publisher made up.
-    pub identified: bool,
     /// For a delivery: the sender may not publish on the shown subject, because a leafnode's
     /// permissions or an import on the way do not cover that subject.
     pub shows_forbidden: bool,
@@ -139,12 +142,11 @@ impl Origin<'_> {
         Source { side, cluster: self.cluster, any_route: self.redirected }
     }
 
-    /// The origin of a message from another server, which has chosen these queue groups.
+    /// The origin of a message that a part of this server sends. The internal client `id` does not
+    /// get the message back.
     #[inline]
-    pub fn link<'a>(kind: Kind, id: u64, queues: &'a [&'a [u8]]) -> Origin<'a> {
-        let unmarked = queues.strip_suffix(FORBIDDEN_MARK.as_slice());
-        let queues = unmarked.unwrap_or(queues);
-        Origin { kind, queues, shows_forbidden: unmarked.is_some(), ..Origin::client(id, true) }
+    pub fn internal(kind: Kind, id: u64, cause: Cause) -> Origin<'static> {
+        Origin { kind, cause, ..Origin::client(id, false) }
     }
 
     /// The origin of a client's message.
@@ -153,6 +155,8 @@ impl Origin<'_> {
         Origin {
             kind: Kind::Client,
             id,
+            cause: Cause::Publish,
+            via: Via::Own,
             echo,
             spoke: false,
             cluster: b"",
@@ -160,7 +164,6 @@ impl Origin<'_> {
             detours: Detours::default(),
             redirected: false,
             mapped: false,
-            identified: false,
             shows_forbidden: false,
             client: None,
         }
@@ -337,8 +340,6 @@ pub struct Fanout {
     hops: Vec<imports::Hop>,
     /// The number of further account crossings after its first service import.
     crossings: u32,
-    /// It is a message of a stream that another account imports.
-    is_imported: bool,
     /// Drop messages for destinations that are nearly full, instead of holding the publisher back.
     pub drop_when_gated: bool,
     /// Trace what is delivered; set for each read batch.
@@ -371,7 +372,6 @@ impl Fanout {
             scratch: Matches::new(),
             hops: Vec::new(),
             crossings: 0,
-            is_imported: false,
             drop_when_gated,
             trace: false,
             tracer: None,
@@ -805,8 +805,8 @@ impl Fanout {
     /// Whether the message being delivered was published in another account, and is not stored in
     /// this one.
     #[inline]
-    pub(crate) fn comes_from_another_account(&self) -> bool {
-        self.is_imported || self.hops.last().is_some_and(|hop| !hop.is_stored)
+    pub(crate) fn comes_from_another_account(&self, origin: &Origin<'_>) -> bool {
+        origin.via == Via::StreamImport || self.hops.last().is_some_and(|hop| !hop.is_stored)
     }
 
     /// Counts a message that was staged for a client.

@@ -1,5 +1,6 @@
 //! Parts of the server as subscribers and publishers, with a server of this process and sockets.
 
+use jetstream::admission::Cause;
 use nats_server::base::config::Options;
 use nats_server::base::config::claims::UnverifiedClaims;
 use nats_server::base::config::environment::Environment;
@@ -80,7 +81,7 @@ impl Running {
                         let body = [info, request.body].concat();
                         let response =
                             Outgoing { subject: request.reply, body: &body, ..Outgoing::default() };
-                        context.publisher.publish(&client, &response);
+                        context.publisher.publish(&client, Cause::Request, &response);
                     }
                     context.settle(batch);
                 }

@@ -123,14 +123,21 @@ fn stream_imports_that_name_commands_reach_consumers_and_direct_gets_but_not_the
 /// Only the inbox prefix `_INBOX` was known to lead back, so the publish was never acknowledged.
 #[test]
 fn a_stream_acknowledges_an_imported_message_on_any_inbox_and_only_to_its_publisher() {
-    let shared = accounts(importing("V", &["app.inbox.>"]), importing("A", &["jobs", "path.*"]));
-    let (cluster, _port) = start(shared);
+    let mut a = importing("V", &["app.inbox.>"]);
+    let mut v = importing("A", &["jobs", "path.*"]);
+    // A stream import never leads into a service import, and neither may the acknowledgement.
+    let service =
+        json!({ "service": { "account": "V", "subject": "service" }, "to": "app.inbox.1" });
+    a["imports"].as_array_mut().expect("a list").push(service);
+    v["exports"].as_array_mut().expect("a list").push(json!({ "service": "service" }));
+    let (cluster, _port) = start(accounts(a, v));
     let mut owner = cluster.client_as(0, "v");
     let mut config = stream(0, "S", &["jobs"]);
     config["allow_batched"] = true.into();
     owner.create_stream(config);
     let mut bystander = cluster.client_as(0, "v");
     bystander.subscribe("app.inbox.>");
+    bystander.subscribe("service");
 
     for n in 0..3 {
         let mut publisher = cluster.client_as(n, "a");
@@ -148,6 +155,9 @@ fn a_stream_acknowledges_an_imported_message_on_any_inbox_and_only_to_its_publis
     owner.wait_for_messages("S", 6);
     owner.send("app.inbox.end", "", &[], b"");
     assert_eq!(bystander.next_message().subject, "app.inbox.end");
+    for n in 0..3 {
+        assert_eq!(cluster[n].monitor("/varz")["interventions"], Value::Null, "server {n}");
+    }
 }
 
 /// Each kind of import, with each kind of receiver on each kind of server.

@@ -316,7 +316,7 @@ fn the_largest_message_is_sourced_over_a_leafnode_that_no_larger_one_closes() {
     );
     at_hub.subscribe("reply");
     at_hub.send("$JS.edge.API.STREAM.MSG.GET.E", "reply", &[], br#"{"seq":1}"#);
-    edge.wait_for_log(0, "it is larger than the other server accepts");
+    edge.wait_for_log(0, "link_limit");
     assert!(!hub[0].log_lines().iter().any(|line| line.contains("Leafnode connection closed")));
 }
 

@@ -261,7 +261,7 @@ impl ClusterContext<'_> {
     pub(crate) fn send_response(&mut self, reply: &[u8], json: &[u8]) {
         if !reply.is_empty() {
             let system = &self.settings.system_account;
-            self.out.send(system, ClientId::API, Outgoing::plain(reply, json));
+            self.out.send(system, ClientId::API, Outgoing::answer(reply, json));
         }
     }
 

@@ -266,7 +266,8 @@ impl ClusterContext<'_> {
 
         let to = self.shards.subject(shard);
         let Incoming { subject, reply, header, payload } = request.message;
-        let message = Outgoing { to: to.as_bytes(), subject, reply, header, payload };
+        let message =
+            Outgoing { to: to.as_bytes(), reply, header, ..Outgoing::to_peer(subject, payload) };
         if !self.out.send(&self.settings.system_account, ClientId::API, message) {
             waiting.remove(shard, request);
         }

@@ -3,6 +3,7 @@
 use super::pull::{counts, interruption};
 use super::pull_request::PullRequest;
 use super::subjects::{NEXT_PREFIX, next_subscription};
+use crate::admission::Cause;
 use crate::headers;
 use crate::shard::{Incoming, Outgoing};
 use bytes::Bytes;
@@ -200,7 +201,7 @@ impl Unserved {
                 request.encode().into()
             }
         };
-        let plain = Outgoing::plain(&self.subject, &payload);
+        let plain = Outgoing::new(Cause::Request, &self.subject, &payload);
         send(Outgoing { reply: &self.reply, header: &self.header, ..plain });
     }
 
@@ -211,7 +212,7 @@ impl Unserved {
         }
 
         let mut send_status = |header: &str| {
-            send(Outgoing { header: header.as_bytes(), ..Outgoing::plain(&self.reply, b"") });
+            send(Outgoing { header: header.as_bytes(), ..Outgoing::answer(&self.reply, b"") });
         };
         let has_expired = self.expires().is_some_and(|expires| expires <= waited);
         let header = match (&self.body, failure) {

@@ -129,7 +129,7 @@ impl ShardContext<'_> {
         let domain = self.settings.domain.as_deref();
         let json = self
             .advisory(kind, Transfer { stream, state, start, end, bytes, client, domain, error });
-        self.out.send(account, ClientId::API, Outgoing::plain(subject.as_bytes(), &json));
+        self.out.send(account, ClientId::API, Outgoing::event(subject.as_bytes(), &json));
     }
 
     /// Publishes the audit advisory for a request and its response, if it has interest.
@@ -147,7 +147,7 @@ impl ShardContext<'_> {
             domain: self.settings.domain.as_deref(),
         };
         let json = self.advisory("api_audit", audit);
-        self.out.send(account, ClientId::API, Outgoing::plain(AUDIT_SUBJECT.as_bytes(), &json));
+        self.out.send(account, ClientId::API, Outgoing::event(AUDIT_SUBJECT.as_bytes(), &json));
     }
 
     /// Logs dropped requests, and reports them in the system account.

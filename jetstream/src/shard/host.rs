@@ -1,6 +1,7 @@
 //! What the engine needs from its driver: messages, subscriptions, logging.
 
 use super::{AssetId, ConsumerId, GroupId, RestoreId, SnapshotId, StreamId, Watcher};
+use crate::admission::{Cause, Receiver};
 use crate::config::StreamConfig;
 use crate::intervention::Intervention;
 use crate::stream::SubscriptionId;
@@ -62,6 +63,21 @@ pub enum Target {
 }
 
 impl Target {
+    /// The row of the admission table that applies to the target's messages.
+    pub fn receiver(self) -> Receiver {
+        use Target::*;
+        match self {
+            Api => Receiver::Api,
+            Publish(_) => Receiver::Stream,
+            DirectGet(_) | DirectGetLast(_) | Ack(_) | StreamAck(_) | FlowControl(_) | Next(_)
+            | SnapshotAck(_) | Restore(_) | Fallback => Receiver::Command,
+            Source(..) => Receiver::Source,
+            DeadLetter(_) => Receiver::DeadLetter,
+            Group(_) | Cluster => Receiver::Peer,
+            Forwarded => Receiver::Shard,
+        }
+    }
+
     /// The stream or consumer that takes its messages.
     pub(super) fn asset(self) -> Option<AssetId> {
         use Target::*;
@@ -85,8 +101,10 @@ pub struct Delivery<'a> {
 }
 
 /// An outgoing message.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub struct Outgoing<'a> {
+    /// Why the message is sent, which decides who accepts it.
+    pub cause: Cause,
     /// The subject by which it is routed.
     pub to: &'a [u8],
     /// The subject receivers see.
@@ -101,13 +119,29 @@ pub struct Outgoing<'a> {
 
 impl<'a> Outgoing<'a> {
     /// A payload for one subject.
-    pub fn plain(subject: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
-        Outgoing { to: subject, subject, payload, ..Outgoing::default() }
+    pub fn new(cause: Cause, subject: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
+        Outgoing { cause, to: subject, subject, reply: b"", header: b"", payload }
     }
 
-    /// A payload for one subject, with a reply subject.
+    /// A response on the reply subject of a request.
+    pub fn answer(reply: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
+        Outgoing::new(Cause::Answer, reply, payload)
+    }
+
+    /// An advisory.
+    pub fn event(subject: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
+        Outgoing::new(Cause::Event, subject, payload)
+    }
+
+    /// A message for other servers of the cluster.
+    pub fn to_peer(subject: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
+        Outgoing::new(Cause::Peer, subject, payload)
+    }
+
+    /// A request of the server itself.
     pub fn request(subject: &'a str, reply: &'a str, payload: &'a [u8]) -> Outgoing<'a> {
-        Outgoing { reply: reply.as_bytes(), ..Outgoing::plain(subject.as_bytes(), payload) }
+        let message = Outgoing::new(Cause::Request, subject.as_bytes(), payload);
+        Outgoing { reply: reply.as_bytes(), ..message }
     }
 }
 
@@ -154,7 +188,7 @@ pub trait Host {
         payload_crlf: &Bytes,
     ) -> bool {
         payload_crlf.strip_suffix(b"\r\n").is_some_and(|payload| {
-            self.send(account, from, Outgoing { reply, ..Outgoing::plain(subject, payload) })
+            self.send(account, from, Outgoing { reply, ..Outgoing::to_peer(subject, payload) })
         })
     }
 

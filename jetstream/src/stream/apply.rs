@@ -318,7 +318,7 @@ impl Stream {
             _ => Tail::Plain,
         };
         let ack = self.ack.ack(sequence, tail);
-        self.send_held(Outbound::plain(proposal.reply.clone(), ack));
+        self.send_held(Outbound::answer(proposal.reply.clone(), ack));
     }
 
     /// Whether the publisher of a message with this reply subject gets a response.
@@ -350,7 +350,7 @@ impl Stream {
     pub(crate) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
         self.incidents.refused(&error, self.last_sequence);
         if self.should_reply(reply) {
-            let response = Outbound::plain(reply.clone(), self.ack.error(&error));
+            let response = Outbound::answer(reply.clone(), self.ack.error(&error));
             let is_read = [ErrorKind::StreamWrongLastSequence, ErrorKind::StreamWrongLastMsgId]
                 .iter()
                 .any(|kind| error.is(*kind));

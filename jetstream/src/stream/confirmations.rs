@@ -111,7 +111,7 @@ impl Stream {
     }
 
     fn send_confirmation(&mut self, reply: Bytes) {
-        self.outbox.push(StreamEffect::Send(Outbound::plain(reply, Bytes::new())));
+        self.outbox.push(StreamEffect::Send(Outbound::answer(reply, Bytes::new())));
     }
 
     /// Whether a message is known to be removed, rather than lost or still to come.

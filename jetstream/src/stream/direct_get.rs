@@ -443,7 +443,7 @@ impl Stream {
         let subject = get.reply.clone();
         let payload = message.payload_bytes();
         if get.no_headers {
-            return Outbound::plain(subject, payload);
+            return Outbound::answer(subject, payload);
         }
 
         let mut header = open_block(message.header(), 160 + message.subject().len());
@@ -456,7 +456,7 @@ impl Stream {
             put(&mut header, headers::LAST_SEQUENCE, last);
         }
         header.extend_from_slice(b"\r\n");
-        Outbound { subject, reply: Bytes::new(), header: header.into(), payload }
+        Outbound { header: header.into(), ..Outbound::answer(subject, payload) }
     }
 }
 

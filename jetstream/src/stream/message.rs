@@ -1,5 +1,6 @@
 //! The inputs and effects of a stream.
 
+use crate::admission::Cause;
 use crate::api::error::ApiError;
 use crate::intervention::Intervention;
 use crate::store::error::StoreError;
@@ -47,8 +48,10 @@ pub struct Inbound {
 }
 
 /// A message a stream publishes in its account.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outbound {
+    /// Why the message is sent.
+    pub cause: Cause,
     /// The subject.
     pub subject: Bytes,
     /// Where a reply goes; empty for nowhere.
@@ -60,14 +63,20 @@ pub struct Outbound {
 }
 
 impl Outbound {
-    /// A message of a payload alone.
-    pub(super) fn plain(subject: Bytes, payload: impl Into<Bytes>) -> Self {
-        Outbound { subject, payload: payload.into(), ..Outbound::default() }
+    /// A response that has only a payload.
+    pub(super) fn answer(subject: Bytes, payload: impl Into<Bytes>) -> Self {
+        let (reply, header) = Default::default();
+        Outbound { cause: Cause::Answer, subject, reply, header, payload: payload.into() }
     }
 
-    /// A message of a header alone.
+    /// A response that has only a header.
     pub(super) fn status(subject: Bytes, header: impl Into<Bytes>) -> Self {
-        Outbound { subject, header: header.into(), ..Outbound::default() }
+        Outbound { header: header.into(), ..Outbound::answer(subject, "") }
+    }
+
+    /// An empty request or flow control reply, from a mirror or source to its origin.
+    pub(super) fn request(subject: Bytes) -> Self {
+        Outbound { cause: Cause::Request, ..Outbound::answer(subject, "") }
     }
 }
 

@@ -377,7 +377,7 @@ impl Stream {
             Refusal::Duplicate(sequence) => {
                 if self.should_reply(reply) {
                     let ack = self.ack.ack(sequence, ack::Tail::Duplicate);
-                    self.send_held(Outbound::plain(reply.clone(), ack));
+                    self.send_held(Outbound::answer(reply.clone(), ack));
                 }
                 Published::Duplicate(sequence)
             }
@@ -391,10 +391,8 @@ impl Stream {
             return;
         }
         let message = Outbound {
-            subject: reply.clone(),
-            reply: Bytes::new(),
             header: Bytes::from_static(b"NATS/1.0 429 Too Many Requests\r\n\r\n"),
-            payload: self.ack.too_many_requests(),
+            ..Outbound::answer(reply.clone(), self.ack.too_many_requests())
         };
         self.outbox.push(StreamEffect::Send(message));
     }

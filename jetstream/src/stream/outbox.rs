@@ -74,7 +74,7 @@ impl Outbox {
     fn give_up(&mut self, held: Held, error: &Bytes) {
         let message = match held.on_failure {
             OnFailure::Drop => return,
-            OnFailure::SendError => Outbound::plain(held.message.subject, error.clone()),
+            OnFailure::SendError => Outbound::answer(held.message.subject, error.clone()),
             OnFailure::Send => held.message,
         };
         self.ready.push_back(StreamEffect::Send(message));
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     fn message(subject: &'static str) -> Outbound {
-        Outbound::plain(Bytes::from_static(subject.as_bytes()), "")
+        Outbound::answer(Bytes::from_static(subject.as_bytes()), "")
     }
 
     fn sent(outbox: &mut Outbox) -> Vec<Bytes> {

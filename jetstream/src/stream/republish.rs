@@ -3,6 +3,7 @@
 use super::Stream;
 use super::check::Proposal;
 use super::message::Outbound;
+use crate::admission::Cause;
 use crate::config::{RePublish, StreamConfig};
 use crate::headers;
 use crate::intervention::Intervention;
@@ -101,7 +102,8 @@ impl Stream {
             proposal.payload.clone()
         };
         header.extend_from_slice(b"\r\n");
-        Outbound { subject: destination, reply: Bytes::new(), header: header.into(), payload }
+        let (reply, header) = (Bytes::new(), header.into());
+        Outbound { cause: Cause::Copy, subject: destination, reply, header, payload }
     }
 }
 

@@ -455,7 +455,7 @@ fn live(
     let (qos, retained) = published.map_or((QoS::AtMostOnce, false), |p| (p.qos, p.retain));
     if qos > QoS::AtMostOnce
         && filter.qos() > QoS::AtMostOnce
-        && !(fanout.comes_from_another_account() && stores_only_own_messages(account))
+        && !(fanout.comes_from_another_account(origin) && stores_only_own_messages(account))
     {
         // The subscription's consumer delivers the stored copy.
         return true;

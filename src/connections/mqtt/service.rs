@@ -36,6 +36,7 @@ use crate::core::internal::{
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, Subscription as _};
+use jetstream::admission::Cause;
 use parking_lot::{Mutex, RwLock};
 use parser::mqtt::QoS;
 use parser::mqtt::topic::from_subject;
@@ -630,7 +631,7 @@ impl Driver {
                         // The connection has applied the account's mappings.
                         let (subject, reply) = (subject.as_bytes(), reply.as_bytes());
                         let message = Outgoing { subject, reply, header, body: payload };
-                        self.context.publisher.publish(&entry.client, &message);
+                        self.context.publisher.publish(&entry.client, Cause::Publish, &message);
                     }
                     // Before the next connection of the client is told to go on.
                     self.context.publisher.hand_over();
@@ -681,5 +682,5 @@ fn publish(
         None => subject.as_bytes(),
     };
     let message = Outgoing { subject, reply, header, body };
-    context.publisher.publish(&entry.client, &message)
+    context.publisher.publish(&entry.client, Cause::Request, &message)
 }

@@ -48,6 +48,8 @@ pub struct Response {
     pub export: Arc<ServiceExport>,
     /// The service receives full details of the requestor.
     pub share: bool,
+    /// The requester could have published to `reply` itself.
+    pub is_permitted: bool,
     /// The latency measurement, if this request was sampled.
     pub tracked: Option<Arc<Tracked>>,
     /// The entry receives message traces, one from each server, instead of a response.
@@ -70,6 +72,7 @@ impl Response {
             reply: reply.into(),
             export: export.clone(),
             share: false,
+            is_permitted: false,
             tracked: None,
             of_traces: false,
             since: now,

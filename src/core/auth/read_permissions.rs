@@ -219,7 +219,7 @@ fn check_call(
     body: &[u8],
 ) -> Result<(), String> {
     if reads == Reads::Consumer && permissions.restrict_publish() {
-        check_dead_letter_subject(permissions, body)?;
+        check_dead_letter_subject(body, |subject| permissions.may_publish(subject))?;
     }
     if !checks_reads {
         return Ok(());
@@ -254,8 +254,28 @@ fn may_read(permissions: &Permissions, subjects: &[String]) -> Result<(), String
     Ok(())
 }
 
+/// Checks a request that a service import carries, whose subject in the exporter's account is
+/// `subject`. `may_publish` says where the requester could publish in that account.
+///
+/// # Errors
+/// The request configures dead letters on another subject.
+pub fn check_imported(
+    subject: &[u8],
+    body: &[u8],
+    may_publish: impl Fn(&[u8]) -> bool,
+) -> Result<(), Refusal> {
+    if api_call(subject).is_none_or(|call| Reads::of(subject, call) != Reads::Consumer) {
+        return Ok(());
+    }
+    check_dead_letter_subject(body, may_publish)
+        .map_err(|text| Refusal { text, is_direct_get: false })
+}
+
 /// The server publishes dead letters for whoever configures the consumer.
-fn check_dead_letter_subject(permissions: &Permissions, body: &[u8]) -> Result<(), String> {
+fn check_dead_letter_subject(
+    body: &[u8],
+    may_publish: impl Fn(&[u8]) -> bool,
+) -> Result<(), String> {
     let has = |text: &str| memmem::find(body, text.as_bytes()).is_some();
     if !has(DEAD_LETTER_SUBJECT) && !has("\\u") {
         return Ok(());
@@ -265,7 +285,7 @@ fn check_dead_letter_subject(permissions: &Permissions, body: &[u8]) -> Result<(
     // refuses.
     let request = decode::<CreateConsumerRequest>(body, &CREATE_CONSUMER_REQUEST, false);
     match request.as_ref().ok().and_then(|r| r.config.metadata.get(DEAD_LETTER_SUBJECT)) {
-        Some(subject) if !permissions.may_publish(subject.as_bytes()) => {
+        Some(subject) if !may_publish(subject.as_bytes()) => {
             Err(format!("no right to publish dead letters to {}", shown(subject)))
         }
         _ => Ok(()),

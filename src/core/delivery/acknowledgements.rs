@@ -33,14 +33,10 @@ pub(super) enum Acknowledged {
 /// needs no entry in the table of responses, which messages without an acknowledgement would fill.
 pub(super) fn acknowledged(shadow: &Shadow, message: &Message<'_>, random: u64) -> Acknowledged {
     let (importer, exporter, reply) = (&shadow.importer, &shadow.import.exporter, message.reply);
-    if !shadow.parent.is_of_stream() || reply.is_empty() || importer.id == exporter.id {
-        return Acknowledged::Unchanged;
-    }
-    if message.is_delivery() {
-        // A consumer would ignore the stream's acknowledgement anyway.
-        return Acknowledged::Never;
-    }
-    if imports_service(importer, exporter, reply) {
+    let is_acknowledged =
+        shadow.parent.is_of_stream() && !reply.is_empty() && !message.is_delivery();
+    if !is_acknowledged || importer.id == exporter.id || imports_service(importer, exporter, reply)
+    {
         return Acknowledged::Unchanged;
     }
     if import_back(importer, exporter, reply).is_some() {
@@ -79,7 +75,8 @@ fn import_back(importer: &Account, exporter: &Account, reply: &[u8]) -> Option<A
     exporter.stream_imports().iter().find(leads_back).cloned()
 }
 
-fn imports_service(importer: &Account, exporter: &Account, subject: &[u8]) -> bool {
+/// Whether `importer` sends its messages on `subject` to a service of `exporter`.
+pub(super) fn imports_service(importer: &Account, exporter: &Account, subject: &[u8]) -> bool {
     importer.service_imports().iter().any(|import| {
         matches!(&import.to, Destination::Service(service) if service.exporter.id == exporter.id)
             && match_literal(subject, import.subject())

@@ -10,6 +10,7 @@ use crate::core::account::Account;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, Subscription as _};
 use eventloop::Stager;
+use jetstream::admission::Cause;
 use jetstream::consumer::Wanted;
 use jetstream::consumer::subjects::{ANY_ADDRESS, address, is_pull};
 use std::sync::Arc;
@@ -110,7 +111,7 @@ impl Fanout {
     ) {
         let owned = OwnedMessage::new(header, b"");
         let status = owned.message(subject, b"");
-        let from = Origin { kind: Kind::JetStream, ..Origin::client(0, true) };
+        let from = Origin::internal(Kind::JetStream, 0, Cause::Answer);
         let mut share = || owned.payload();
         match &inbox.to {
             Destination::Client(client) => {

@@ -5,11 +5,13 @@
 //! record the services that a message has passed, so that cyclic imports do not loop forever.
 
 use super::acknowledgements::{Acknowledged, acknowledged, destination, reaches_other_consumer};
+use super::admission::{check_dead_letters, may_enter, may_publish_reply};
 use super::owned::confine_trace;
 use super::subjects::ACK_PREFIX;
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::account::responses::{MAX_HOPS, Response, reply_subject};
 use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
+use crate::core::auth::read_permissions::Refusal;
 use crate::core::latency::{MissingReply, Tracked, sampling};
 use crate::core::message_trace::{DESTINATION, DISABLED, Tracer};
 use crate::core::peers::ClientInfo;
@@ -17,10 +19,11 @@ use crate::core::peers::mqtt::{IMPORTED, MESSAGES_PREFIX, published};
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Stager;
+use jetstream::admission::{Cause, Via};
 use jetstream::consumer::subjects::is_pull;
 use jetstream::headers::RELAYED_TO_SYSTEM;
 use jetstream::intervention::Intervention;
-use jetstream::reserved::{Sender, is_command, is_jetstream_request, is_reserved_destination};
+use jetstream::reserved::Sender;
 use jetstream::stream::Reach;
 use parser::compat::json_write;
 use parser::headers;
@@ -44,8 +47,6 @@ pub(super) struct Hop {
     export: Option<Arc<ServiceExport>>,
     share: bool,
     info: Option<ClientInfo>,
-    /// The message is the service's response, on a subject that the requester chose.
-    is_response: bool,
     /// The message was stored for MQTT sessions in that account.
     pub(super) is_stored: bool,
 }
@@ -63,6 +64,11 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
+        // An acknowledgement takes the place of a stream import, which leads into no further import.
+        if self.hops.last().is_some_and(|hop| hop.export.is_none()) {
+            return false;
+        }
+
         match &sub.to {
             Destination::Shadow(shadow) => {
                 self.serve_shadow(stager, sub, shadow, origin, message, share)
@@ -134,11 +140,7 @@ impl Fanout {
                 self.serve_client(stager, importer, parent, client, origin, &message, share)
             }
             Destination::Mqtt(receiver) => {
-                self.is_imported = true;
-                let taken =
-                    self.serve_mqtt(stager, importer, parent, &**receiver, origin, &message, share);
-                self.is_imported = false;
-                taken
+                self.serve_mqtt(stager, importer, parent, &**receiver, origin, &message, share)
             }
             Destination::Internal(endpoint) => {
                 let way_back;
@@ -203,18 +205,9 @@ impl Fanout {
             }
         }
 
-        // Under the name that this import gives it, a reserved subject passes for a reply subject.
-        if self.is_answer(origin, message)
-            && is_reserved_destination(&subject)
-            && !is_reserved_destination(message.routed_by())
-        {
-            exporter.intervene(Intervention::ReservedSubject, &subject);
-            return false;
-        }
-
-        if message.is_delivery() && (is_command(&subject) || subject.starts_with(b"$SYS.")) {
-            exporter.intervene(Intervention::DeliveryAsRequest, &subject);
-            return false;
+        if let Err(refusal) = check_dead_letters(import, &importer, origin, &subject, message) {
+            exporter.intervene(Intervention::ForeignDeadLetters, &subject);
+            return self.refuse_request(stager, &importer, &refusal, message.reply);
         }
         let published;
         let message = if reaches_other_consumer(exporter, &importer, message.reply) {
@@ -239,7 +232,9 @@ impl Fanout {
             None
         } else {
             let now = Instant::now();
-            let response = Response::new(&importer, exporter, message.reply, &import.export, now);
+            let mut response =
+                Response::new(&importer, exporter, message.reply, &import.export, now);
+            response.is_permitted = may_publish_reply(origin, message.reply);
             let reply = self.expect(response.to_request(import.share, tracked));
             if reply.is_none() {
                 return false;
@@ -274,15 +269,12 @@ impl Fanout {
 
         let mut info = self.request_info(import, origin);
         // A stream reads a fast batch's state from the reply subject; a consumer checks its interest.
-        if let Some(info) = &mut info
-            && self.hops.is_empty()
-            && (message.reply.ends_with(FAST_BATCH_SUFFIX) || is_pull(&subject))
+        if self.hops.is_empty() && (message.reply.ends_with(FAST_BATCH_SUFFIX) || is_pull(&subject))
         {
             info.reply = String::from_utf8_lossy(message.reply).into_owned();
         }
 
         if let Some(imports) = reached_services(import, &importer, message) {
-            let info = info.get_or_insert_with(|| ClientInfo::in_account(&import.importer_name));
             info.imports = Some(imports);
         }
 
@@ -291,27 +283,17 @@ impl Fanout {
         let hop = Hop {
             export: Some(import.export.clone()),
             share: self.hops.first().map_or(import.share, |first| first.share),
-            info: info.clone(),
-            is_response: false,
+            info: Some(info.clone()),
             is_stored,
         };
 
-        let shows_more = message.routed_to(&subject).exceeds_service_imports(&importer, exporter);
-        let origin = &Origin { shows_forbidden: origin.shows_forbidden || shows_more, ..*origin };
+        let shows_forbidden = origin.shows_forbidden
+            || message.routed_to(&subject).exceeds_service_imports(&importer, exporter);
+        let entering = Origin { via: Via::ServiceImport, shows_forbidden, ..*origin };
         let reply = expected.as_deref().unwrap_or(message.reply);
-        let any = match info {
-            Some(info) => {
-                let owned = with_info(exporter, message, &info, import.automatic);
-                let origin = &Origin { identified: true, ..*origin };
-                let message = Message { reply, ..owned.instead_of(message) }.routed_to(&subject);
-                self.cross(stager, exporter, hop, origin, &message, &mut || owned.payload())
-            }
-            None => {
-                let message = Message { reply, tail: None, ..*message };
-                let message = message.routed_to(&subject);
-                self.cross(stager, exporter, hop, origin, &message, share)
-            }
-        };
+        let owned = with_info(exporter, message, &info, import.automatic);
+        let request = Message { reply, ..owned.instead_of(message) }.routed_to(&subject);
+        let any = self.cross(stager, exporter, hop, &entering, &request, &mut || owned.payload());
 
         if untraced.is_some() {
             self.tracer = untraced;
@@ -332,6 +314,28 @@ impl Fanout {
         {
             response.failed(MissingReply::NoDelivery);
         }
+        any
+    }
+
+    /// Sends an error in the form of the JetStream API. Returns whether anyone got the error.
+    #[cold]
+    fn refuse_request(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        refusal: &Refusal,
+        reply: &[u8],
+    ) -> bool {
+        let (_, body) = refusal.reply(false);
+        let owned = OwnedMessage::new(b"", body.as_bytes());
+        let origin = Origin::internal(Kind::JetStream, 0, Cause::Answer);
+        let error = owned.message(reply, b"");
+        // The error is not part of the request's trace.
+        let tracer = self.tracer.take();
+        let any = !reply.is_empty()
+            && may_enter(account, &origin, &error)
+            && self.deliver(stager, account, &origin, &error, &mut || owned.payload()).any;
+        self.tracer = tracer;
         any
     }
 
@@ -463,7 +467,9 @@ impl Fanout {
             None
         } else {
             let now = Instant::now();
-            self.expect(Response::new(responder, requestor, message.reply, export, now))
+            let mut expected = Response::new(responder, requestor, message.reply, export, now);
+            expected.is_permitted = may_publish_reply(origin, message.reply);
+            self.expect(expected)
         };
 
         let crossing = Message {
@@ -472,16 +478,12 @@ impl Fanout {
             ..*message
         };
         let crossing = crossing.routed_to(reply);
-        let hop = Hop {
-            export: Some(export.clone()),
-            share: false,
-            info: None,
-            is_response: true,
-            is_stored: false,
-        };
+        let hop = Hop { export: Some(export.clone()), share: false, info: None, is_stored: false };
         // The requestor may be connected to any server, wherever the response came from.
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
-        let origin = &Origin { redirected, identified: false, ..*origin };
+        // The responder's permissions do not apply in this account, so the requester's do.
+        let cause = if response.is_permitted { Cause::Publish } else { Cause::Answer };
+        let origin = &Origin { redirected, cause, via: Via::Response, ..*origin };
         let any = self.cross(stager, requestor, hop, origin, &crossing, share);
 
         if !any && let Some(reply) = expected {
@@ -507,22 +509,19 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        // The subject can be guessed, so clients could use it to pass their own permissions.
-        if origin.kind != Kind::JetStream || !message.reply.is_empty() {
+        // Subscribers can see the subject, and could use it to pass their own permissions.
+        let is_own_answer = origin.kind == Kind::JetStream
+            && origin.cause == Cause::Answer
+            && origin.via == Via::Own;
+        if !is_own_answer || !message.reply.is_empty() {
             return false;
         }
         let Some((publisher, subject)) = destination(account, message.routed_by()) else {
             return false;
         };
-        let hop =
-            Hop { export: None, share: false, info: None, is_response: true, is_stored: false };
+        let hop = Hop { export: None, share: false, info: None, is_stored: false };
+        let origin = &Origin { via: Via::Response, ..*origin };
         self.cross(stager, &publisher, hop, origin, &message.routed_to(&subject), share)
-    }
-
-    /// Whether the message goes to a reply subject or destination, which no permissions have checked.
-    fn is_answer(&self, origin: &Origin<'_>, message: &Message<'_>) -> bool {
-        (origin.kind == Kind::JetStream && !is_jetstream_request(message.reply))
-            || self.hops.iter().any(|hop| hop.is_response)
     }
 
     fn went_through(&self, export: &Arc<ServiceExport>) -> bool {
@@ -559,6 +558,9 @@ impl Fanout {
             account.intervene(Intervention::ReservedSubject, message.routed_by());
             return false;
         }
+        if !may_enter(account, origin, message) {
+            return false;
+        }
 
         let here = std::mem::take(&mut self.traffic);
         let message = &Message { far_reply: None, ..*message };
@@ -573,19 +575,14 @@ impl Fanout {
 
     /// Builds the requestor's details for the service. In a chain of imports, they describe the
     /// original requestor.
-    fn request_info(&self, import: &ServiceImport, origin: &Origin<'_>) -> Option<ClientInfo> {
+    fn request_info(&self, import: &ServiceImport, origin: &Origin<'_>) -> ClientInfo {
         let Some(client) = origin.client else {
-            // What the server sends on behalf of an MQTT client has no client, but needs an
-            // account.
-            if origin.kind.is_connection() && origin.kind != Kind::Client {
-                return None;
-            }
-            let Some(last) = self.hops.last() else {
-                return Some(ClientInfo::in_account(&import.importer_name));
+            // What the server sends, also on behalf of an MQTT client, has only an account.
+            let Some(mut info) = self.hops.last().and_then(|last| last.info.clone()) else {
+                return ClientInfo::in_account(&import.importer_name);
             };
-            let mut info = last.info.clone()?;
             info.set_service(&import.importer_name);
-            return Some(info);
+            return info;
         };
 
         let to_system = client.server.is_system_account(&import.exporter);
@@ -602,7 +599,7 @@ impl Fanout {
         if to_system {
             info.add_alternates(client);
         }
-        Some(info)
+        info
     }
 }
 
@@ -627,7 +624,7 @@ pub(super) fn through_stream_import<'a, 'o>(
     let message = Message { far_reply: None, ..message.routed_to(subject) };
     let shows_forbidden = origin.shows_forbidden
         || message.exceeds_stream_imports(&shadow.import.exporter, &shadow.importer);
-    Some((Origin { shows_forbidden, ..*origin }, message))
+    Some((Origin { via: Via::StreamImport, shows_forbidden, ..*origin }, message))
 }
 
 /// The effect of tracing on a request to another account.

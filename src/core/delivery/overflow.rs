@@ -3,6 +3,7 @@
 use super::{Fanout, OwnedMessage};
 use crate::core::internal::Endpoint;
 use eventloop::Stager;
+use jetstream::admission::Cause;
 
 /// The reply of a stream whose queue is full.
 const TOO_MANY_HEADER: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
@@ -29,9 +30,13 @@ impl Fanout {
         let stream = &endpoint.client;
         // The reply is not part of the refused message's trace.
         let tracer = self.tracer.take();
-        self.deliver(stager, stream.account(), &stream.origin(), &response, &mut || {
-            owned.payload()
-        });
+        self.deliver(
+            stager,
+            stream.account(),
+            &stream.origin(Cause::Answer),
+            &response,
+            &mut || owned.payload(),
+        );
         self.tracer = tracer;
     }
 

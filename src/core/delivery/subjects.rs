@@ -16,11 +16,6 @@ use jetstream::intervention::Intervention;
 /// What the reply subject of a delivery begins with.
 pub(super) const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
-/// Ends the queue groups of a delivery on a link to one of our servers if the delivery [shows a
-/// forbidden subject](Origin::shows_forbidden). A real group is named only once, so no subscriber can
-/// cause the mark.
-pub(crate) const FORBIDDEN_MARK: [&[u8]; 2] = [b"$FORBIDDEN", b"$FORBIDDEN"];
-
 /// The subject that subscriptions match, and that permissions and imports have checked.
 #[derive(Clone, Copy, Debug)]
 pub struct RoutedSubject<'a>(pub &'a [u8]);

@@ -10,6 +10,7 @@ use crate::core::message_trace::jetstream::Storage;
 use crate::core::peers::ClientShared;
 use crate::core::subscription::{Destination, Subscription};
 use bytes::Bytes;
+use jetstream::admission::Via;
 use parser::headers;
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ struct Item {
     /// Index of the client that sent it, or [`NONE`].
     client: u32,
     kind: Kind,
-    identified: bool,
+    via: Via,
 }
 
 /// Messages for one inbox, in the order in which they were delivered.
@@ -68,7 +69,7 @@ pub struct Received<'a> {
     pub kind: Kind,
     /// The client connection that sent it, if it was one of this server.
     pub client: Option<&'a Arc<ClientShared>>,
-    /// The subject that the subscription [takes](super::Takes).
+    /// The subject; for a consumer's delivery, the subject that the delivery shows.
     pub subject: &'a [u8],
     /// Reply subject, or empty.
     pub reply: &'a [u8],
@@ -78,7 +79,7 @@ pub struct Received<'a> {
     pub body: &'a [u8],
     /// The handle for reporting the storage result, if the message is traced.
     pub trace: Option<&'a Storage>,
-    identified: bool,
+    via: Via,
     shared: Option<&'a Bytes>,
     frozen: &'a Bytes,
 }
@@ -121,7 +122,7 @@ impl<'a> Received<'a> {
     /// The requestor's details as JSON, if the message came through a service import on this
     /// server.
     pub fn request_info(&self) -> Option<&'a [u8]> {
-        if self.identified { self.claimed_request_info() } else { None }
+        if self.via == Via::ServiceImport { self.claimed_request_info() } else { None }
     }
 
     /// The requestor's details as JSON, whoever has written them. Only the system account's can be
@@ -157,7 +158,7 @@ impl Batch {
             subscription: 0,
             client: if message.client.is_some() { 0 } else { NONE },
             kind: message.kind,
-            identified: message.identified,
+            via: message.via,
         };
         Batch {
             frozen: Bytes::from(
@@ -214,7 +215,7 @@ impl Batch {
             subscription,
             client,
             kind: origin.kind,
-            identified: origin.identified,
+            via: origin.via,
         });
     }
 
@@ -315,7 +316,7 @@ impl Batch {
         Some(Received {
             subscription: &self.subscriptions.get(item.subscription as usize)?.0,
             kind: item.kind,
-            identified: item.identified,
+            via: item.via,
             client: self.clients.get(item.client as usize),
             subject,
             reply,

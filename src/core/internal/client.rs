@@ -2,13 +2,13 @@
 
 use super::inbox::{INBOX_HOLD_BYTES, Inbox, NotTaken};
 use crate::core::account::Account;
-use crate::core::delivery::{Kind, Message, Origin, Share, ShownSubject};
+use crate::core::delivery::{Kind, Message, Origin, Share, ShownSubject, is_admitted};
 use crate::core::message_trace::Tracer;
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SublistError};
 use eventloop::Stager;
-use jetstream::intervention::Intervention;
+use jetstream::admission::{Cause, Receiver, Via};
 use jetstream::reserved::Sender;
 use std::sync::Arc;
 
@@ -38,36 +38,23 @@ pub struct Endpoint {
     options: SubscribeOptions,
 }
 
-/// Which of the two subjects of a JetStream delivery an internal subscription takes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Takes {
-    /// It acts on the subject that permissions and imports have checked, and gets no deliveries.
-    #[default]
-    Routed,
-    /// It has asked for deliveries, and gets the subject that they show.
-    Shown,
-    /// It is a stream, which also reports to traces. It stores a delivery under the shown subject.
-    Stored,
-}
-
 /// The options of an internal subscription.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub struct SubscribeOptions {
+    /// Decides which messages the subscription accepts.
+    pub receiver: Receiver,
     /// Returns `true` for matching subjects that it does not serve, so that they get no responders.
     pub refuses: Option<fn(&[u8]) -> bool>,
-    /// What it does with JetStream deliveries.
-    pub takes: Takes,
-    /// No stream import leads to the subscription, whichever subjects the import names.
-    pub ignores_stream_imports: bool,
-    /// It represents a service of the system account, which trace-only messages do not reach.
-    pub is_service: bool,
     /// Every server of the cluster has the same subscription for its own clients, so it is not sent
     /// to routes.
     pub is_everywhere: bool,
-    /// The client's [`Router`] chooses the inbox of each message.
-    pub is_routed: bool,
-    /// The subscription's messages must always be read: they go to [`Inbox::priority`].
-    pub has_priority: bool,
+}
+
+impl SubscribeOptions {
+    /// The options of a receiver that serves all matching subjects, and that other servers know.
+    pub fn of(receiver: Receiver) -> SubscribeOptions {
+        SubscribeOptions { receiver, refuses: None, is_everywhere: false }
+    }
 }
 
 /// A subscription of an internal client, including its shadows in other accounts. It lasts until it
@@ -182,11 +169,11 @@ impl Client {
     }
 
     /// The origin of the messages that it publishes.
-    pub fn origin(&self) -> Origin<'static> {
-        Origin { kind: self.kind, ..Origin::client(self.id, false) }
+    pub fn origin(&self, cause: Cause) -> Origin<'static> {
+        Origin::internal(self.kind, self.id, cause)
     }
 
-    /// Subscribes, also to what the account imports.
+    /// Subscribes as a [`Receiver::Inbox`], which takes responses and executes nothing.
     ///
     /// # Errors
     /// The subject is invalid, or the account's sublist is full.
@@ -196,19 +183,20 @@ impl Client {
         queue: Option<&[u8]>,
         tag: u64,
     ) -> Result<Interest, SublistError> {
-        self.subscribe_as(subject, queue, tag, SubscribeOptions::default())
+        self.subscribe_as(subject, queue, tag, SubscribeOptions::of(Receiver::Inbox))
     }
 
     /// Makes a subscription that is in no sublist, for [`Account::fallbacks`].
     pub fn fallback(self: &Arc<Client>, tag: u64) -> Arc<Subscription> {
-        let options = SubscribeOptions::default();
+        let options = SubscribeOptions::of(Receiver::Command);
         let to = Destination::Internal(Endpoint { client: self.clone(), tag, options });
         Arc::new(Subscription::new(b"$JS.>", None, tag.to_string().as_bytes(), to))
     }
 
     /// Makes a subscription for [`Account::set_announced`], of which only leafnodes are told.
     pub fn leafnode_interest(self: &Arc<Client>, subject: &[u8]) -> Arc<Subscription> {
-        let options = SubscribeOptions { is_everywhere: true, ..SubscribeOptions::default() };
+        let options =
+            SubscribeOptions { is_everywhere: true, ..SubscribeOptions::of(Receiver::Command) };
         let to = Destination::Internal(Endpoint { client: self.clone(), tag: 0, options });
         Arc::new(Subscription::new(subject, None, b"0", to))
     }
@@ -228,7 +216,7 @@ impl Client {
         let sid = tag.to_string();
         let subscription = Arc::new(Subscription::new(subject, queue, sid.as_bytes(), to));
         self.account.subscribe(&subscription)?;
-        if !options.ignores_stream_imports {
+        if options.receiver.admits_via(Via::StreamImport) {
             self.account.add_internal_shadows(&subscription);
         }
         Ok(Interest(subscription))
@@ -252,7 +240,7 @@ impl Endpoint {
 
     /// Whether a stream stores the subscription's messages.
     pub(crate) fn stores(&self) -> bool {
-        self.options.takes == Takes::Stored
+        self.options.receiver == Receiver::Stream
     }
 
     /// Whether the stream could also hold a legitimate message under the subject that a delivery
@@ -280,11 +268,6 @@ impl Endpoint {
     ) -> Result<(), NotTaken> {
         let client = &self.client;
         let own = !origin.echo && origin.id == client.id;
-        if self.options.takes == Takes::Routed && message.is_delivery() {
-            client.account.intervene(Intervention::DeliveryAsRequest, message.routed_by());
-            return Err(NotTaken::Unwanted);
-        }
-
         // The publisher's own server has served it; it is here for another subscriber.
         if self.options.is_everywhere && matches!(origin.kind, Kind::Router | Kind::Gateway) {
             return Err(NotTaken::Unwanted);
@@ -293,16 +276,29 @@ impl Endpoint {
             return Err(NotTaken::Unwanted);
         }
 
-        let inbox = match &client.router {
-            Some(router) if self.options.is_routed => {
-                router.inbox(&client.account, message.routed_by())
-            }
-            _ if self.options.has_priority => client.inbox.priority(),
-            _ => &client.inbox,
-        };
         if own || subscription.is_closed() {
             return Err(NotTaken::Unwanted);
         }
+
+        let receiver = self.options.receiver;
+        if !is_admitted(receiver, &client.account, origin, message) {
+            return Err(NotTaken::Unwanted);
+        }
+        let unanswered;
+        let message = if self.stores() && message.is_delivery() {
+            // A stream's acknowledgement means nothing to a consumer.
+            unanswered = message.with_reply(b"");
+            &unanswered
+        } else {
+            message
+        };
+
+        let inbox = match (&client.router, receiver) {
+            (Some(router), Receiver::Api) => router.inbox(&client.account, message.routed_by()),
+            // The messages of peers must always be read.
+            (_, Receiver::Peer) => client.inbox.priority(),
+            _ => &client.inbox,
+        };
         inbox.takes(origin.kind, &client.account, self.stores())?;
 
         let batch = stager.batch(inbox);
@@ -325,7 +321,8 @@ impl Endpoint {
         share: Share<'_>,
         tracer: &mut Tracer,
     ) -> Result<(), NotTaken> {
-        if self.options.is_service && tracer.requested_of_system(message.routed_by()) {
+        if self.options.receiver == Receiver::Api && tracer.requested_of_system(message.routed_by())
+        {
             return Err(NotTaken::Unwanted);
         }
         if !self.stores() {

@@ -28,7 +28,7 @@ mod service;
 mod tenants;
 
 pub use batch::{Batch, Received};
-pub use client::{Client, Endpoint, Interest, Router, SubscribeOptions, Takes};
+pub use client::{Client, Endpoint, Interest, Router, SubscribeOptions};
 pub(crate) use inbox::NotTaken;
 pub use inbox::{
     INBOX_HOLD_BYTES, INBOX_REFUSE_BYTES, INBOX_REFUSE_LINKS_BYTES, Inbox, Turn, Wake, Watch,

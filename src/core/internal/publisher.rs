@@ -3,14 +3,17 @@
 use super::client::Client;
 use super::link_shares::{LinkShares, OutputLevel, SHARE_BYTES};
 use crate::core::account::{Account, TrafficBatch};
-use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject};
+use crate::core::delivery::{
+    Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject, may_enter,
+};
 use crate::core::peers::link::Link;
 use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
+use jetstream::admission::Cause;
 use jetstream::intervention::Intervention;
-use jetstream::reserved::{Sender, is_api, is_jetstream_request};
+use jetstream::reserved::Sender;
 use parser::line::has_no_separator;
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -76,18 +79,24 @@ impl Publisher {
     }
 
     /// Publishes in the client's account. Returns whether any subscriber received the message.
-    pub fn publish(&mut self, from: &Client, message: &Outgoing<'_>) -> bool {
-        self.send(from.account(), &from.origin(), from.sender(), None, message, None)
+    pub fn publish(&mut self, from: &Client, cause: Cause, message: &Outgoing<'_>) -> bool {
+        self.send(from.account(), &from.origin(cause), from.sender(), None, message, None)
     }
 
     /// Publishes in the client's account to the subscribers of `route`, who see the message's own
     /// subject. Returns whether any subscriber received it.
-    pub fn publish_by(&mut self, from: &Client, route: &[u8], message: &Outgoing<'_>) -> bool {
-        self.send(from.account(), &from.origin(), from.sender(), Some(route), message, None)
+    pub fn publish_by(
+        &mut self,
+        from: &Client,
+        cause: Cause,
+        route: &[u8],
+        message: &Outgoing<'_>,
+    ) -> bool {
+        self.send(from.account(), &from.origin(cause), from.sender(), Some(route), message, None)
     }
 
-    /// Like [`Publisher::publish`] for a body without a header, which receivers share instead of
-    /// copying it. `body_crlf` must end in CR LF, which is not part of the message.
+    /// Publishes a RAFT message, whose body the receivers share instead of copying it.
+    /// `body_crlf` must end in CR LF, which is not part of the message.
     pub fn publish_shared(
         &mut self,
         from: &Client,
@@ -97,7 +106,14 @@ impl Publisher {
     ) -> bool {
         let Some(body) = body_crlf.strip_suffix(b"\r\n") else { return false };
         let message = Outgoing { subject, reply, header: b"", body };
-        self.send(from.account(), &from.origin(), from.sender(), None, &message, Some(body_crlf))
+        self.send(
+            from.account(),
+            &from.origin(Cause::Peer),
+            from.sender(),
+            None,
+            &message,
+            Some(body_crlf),
+        )
     }
 
     /// Publishes in any account.
@@ -140,12 +156,7 @@ impl Publisher {
             account.intervene(Intervention::LinkLimit, routed);
             return false;
         }
-        // Other kinds of server let such reply subjects in, and have stored such deliver subjects.
-        let answers_to_api =
-            is_api(routed) && origin.kind == Kind::JetStream && !is_jetstream_request(reply);
-        if (answers_to_api || !sender.may_publish(routed))
-            && !self.server.is_system_account(account)
-        {
+        if !sender.may_publish(routed) && !self.server.is_system_account(account) {
             account.intervene(Intervention::ReservedSubject, routed);
             return false;
         }
@@ -188,6 +199,10 @@ impl Publisher {
         let shown = route.map(|_| ShownSubject(subject));
         let message =
             Message { shown, reply, header_len, tail, ..Message::plain(routed, payload_crlf) };
+        if !may_enter(account, origin, &message) {
+            return false;
+        }
+
         let mut shared = given.cloned();
         let mut share =
             || shared.get_or_insert_with(|| Bytes::copy_from_slice(payload_crlf)).clone();

@@ -8,6 +8,7 @@ use crate::core::delivery::{Fanout, Kind, Message, Origin, RoutedSubject, SHARE_
 use crate::core::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{BatchSink, Stager};
+use jetstream::admission::{Cause, Receiver};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -65,8 +66,8 @@ fn messages_arrive_whole_and_in_order() {
     let mut publisher = Publisher::new(server);
     let header = b"NATS/1.0\r\nA: b\r\n\r\n";
     let first = Outgoing { header, reply: b"inbox", ..outgoing("orders.new", "one") };
-    assert!(publisher.publish(&from, &first));
-    assert!(publisher.publish(&from, &outgoing("orders.old", "")));
+    assert!(publisher.publish(&from, Cause::Request, &first));
+    assert!(publisher.publish(&from, Cause::Request, &outgoing("orders.old", "")));
     assert_eq!(received(to.inbox()), [], "nothing before it is handed over");
     publisher.hand_over();
     let text = |s: &str| s.to_owned();
@@ -103,8 +104,12 @@ fn nobody_gets_its_own_messages() {
     let to = client(&server, Kind::JetStream);
     to.subscribe(b"orders.new", None, 1).expect("subscribes");
     let mut publisher = Publisher::new(server.clone());
-    assert!(!publisher.publish(&to, &outgoing("orders.new", "mine")));
-    assert!(publisher.publish(&client(&server, Kind::JetStream), &outgoing("orders.new", "yours")));
+    assert!(!publisher.publish(&to, Cause::Request, &outgoing("orders.new", "mine")));
+    assert!(publisher.publish(
+        &client(&server, Kind::JetStream),
+        Cause::Request,
+        &outgoing("orders.new", "yours")
+    ));
     publisher.hand_over();
     assert_eq!(received(to.inbox()).len(), 1);
 }
@@ -118,7 +123,7 @@ fn one_member_of_a_queue_group_gets_the_message() {
     let mut publisher = Publisher::new(server.clone());
     let from = client(&server, Kind::Account);
     for _ in 0..10 {
-        assert!(publisher.publish(&from, &outgoing("orders.new", "x")));
+        assert!(publisher.publish(&from, Cause::Request, &outgoing("orders.new", "x")));
     }
     publisher.hand_over();
     assert_eq!(received(a.inbox()).len() + received(b.inbox()).len(), 10);
@@ -150,11 +155,16 @@ fn large_messages_share_the_block_they_arrived_in() {
 fn large_messages_of_an_internal_client_arrive_whole_and_a_shared_one_is_not_copied() {
     let server = server();
     let (from, to) = (client(&server, Kind::Account), client(&server, Kind::JetStream));
-    to.subscribe(b"orders.new", None, 1).expect("subscribes");
+    let options = SubscribeOptions::of(Receiver::Stream);
+    to.subscribe_as(b"orders.new", None, 1, options).expect("subscribes");
     let (header, body) = (b"NATS/1.0\r\nA: b\r\n\r\n", "x".repeat(1 << 20));
     let shared = Bytes::from(format!("{body}\r\n"));
     let mut publisher = Publisher::new(server);
-    assert!(publisher.publish(&from, &Outgoing { header, ..outgoing("orders.new", &body) }));
+    assert!(publisher.publish(
+        &from,
+        Cause::Request,
+        &Outgoing { header, ..outgoing("orders.new", &body) }
+    ));
     assert!(publisher.publish_shared(&from, b"orders.new", b"answers", &shared));
     publisher.hand_over();
     let mut batches = VecDeque::new();
@@ -179,7 +189,7 @@ fn a_full_inbox_says_so_and_refuses_only_what_cannot_wait() {
     let mut publisher = Publisher::new(server.clone());
     let thread = client(&server, Kind::System);
     while inbox.pending_bytes() <= INBOX_REFUSE_BYTES {
-        assert!(publisher.publish(&thread, &outgoing("orders.new", "x")));
+        assert!(publisher.publish(&thread, Cause::Request, &outgoing("orders.new", "x")));
         publisher.hand_over();
         assert!(publish(&mut fanout, &mut stager, account, &large));
         stager.hand_over(0, None, |_, _| {});
@@ -187,17 +197,17 @@ fn a_full_inbox_says_so_and_refuses_only_what_cannot_wait() {
         stager.take_full_sinks();
     }
     // What connections have queued does not count against threads.
-    let (own, message) = (thread.origin(), Message::plain(b"orders.new", &large));
+    let (own, message) = (thread.origin(Cause::Request), Message::plain(b"orders.new", &large));
     for _ in 0..INBOX_REFUSE_BYTES.div_ceil(large.len()) {
         fanout.deliver(&mut stager, account, &own, &message, &mut || large.clone());
         stager.hand_over(0, None, |_, _| {});
     }
     assert_eq!(inbox.refused(), 0);
-    assert!(!publisher.publish(&thread, &outgoing("orders.new", "x")));
+    assert!(!publisher.publish(&thread, Cause::Request, &outgoing("orders.new", "x")));
     assert_eq!(inbox.refused(), 1);
     assert!(publish(&mut fanout, &mut stager, account, &large), "a connection is only held back");
     received(inbox);
-    assert!(publisher.publish(&thread, &outgoing("orders.new", "x")));
+    assert!(publisher.publish(&thread, Cause::Request, &outgoing("orders.new", "x")));
 }
 
 #[test]
@@ -210,7 +220,11 @@ fn an_unsubscribed_client_is_no_responder() {
     assert!(server.global_account().sublist().has_interest(b"orders.new"));
     interest.end();
     assert!(!server.global_account().sublist().has_interest(b"orders.new"));
-    assert!(!publisher.publish(&client(&server, Kind::System), &outgoing("orders.new", "x")));
+    assert!(!publisher.publish(
+        &client(&server, Kind::System),
+        Cause::Request,
+        &outgoing("orders.new", "x")
+    ));
     assert_eq!(server.global_account().sublist().count(), before);
 }
 
@@ -221,10 +235,10 @@ fn a_closed_inbox_gives_what_it_has_and_then_ends() {
     to.subscribe(b"orders.new", None, 1).expect("subscribes");
     let mut publisher = Publisher::new(server.clone());
     let from = client(&server, Kind::System);
-    publisher.publish(&from, &outgoing("orders.new", "x"));
+    publisher.publish(&from, Cause::Request, &outgoing("orders.new", "x"));
     publisher.hand_over();
     to.inbox().close();
-    assert!(!publisher.publish(&from, &outgoing("orders.new", "late")));
+    assert!(!publisher.publish(&from, Cause::Request, &outgoing("orders.new", "late")));
     let mut batches = VecDeque::new();
     assert_eq!(to.inbox().receive(&mut batches, None), Wake::Messages);
     batches.clear();
@@ -285,7 +299,11 @@ fn what_internal_clients_send_each_other_is_no_traffic() {
     let to = client(&server, Kind::System);
     to.subscribe(b"orders.new", None, 1).expect("subscribes");
     let mut publisher = Publisher::new(server.clone());
-    publisher.publish(&client(&server, Kind::System), &outgoing("orders.new", "four"));
+    publisher.publish(
+        &client(&server, Kind::System),
+        Cause::Request,
+        &outgoing("orders.new", "four"),
+    );
     publisher.hand_over();
     let counted = |traffic: &crate::core::account::Traffic| {
         let load = |n: &std::sync::atomic::AtomicI64| n.load(std::sync::atomic::Ordering::Relaxed);
@@ -416,7 +434,11 @@ fn messages_of_a_turn_arrive_whole() {
     let to = client(&server, Kind::JetStream);
     to.subscribe(b"orders.new", None, 7).expect("subscribes");
     let mut publisher = Publisher::new(server.clone());
-    publisher.publish(&client(&server, Kind::System), &outgoing("orders.new", "one"));
+    publisher.publish(
+        &client(&server, Kind::System),
+        Cause::Request,
+        &outgoing("orders.new", "one"),
+    );
     publisher.hand_over();
     let (inbox, mut batches) = (to.inbox(), VecDeque::new());
     assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
@@ -449,7 +471,7 @@ fn replies_to_one_inbox_are_matched_once_until_subscriptions_change() {
     let mut publisher = Publisher::new(server.clone());
     let mut reply_to_all = || {
         for number in 0..100 {
-            publisher.publish(&from, &outgoing(&format!("_INBOX.a.{number}"), ""));
+            publisher.publish(&from, Cause::Request, &outgoing(&format!("_INBOX.a.{number}"), ""));
         }
         publisher.hand_over();
         received(to.inbox()).len()
@@ -470,12 +492,12 @@ fn priority_messages_are_read_while_the_others_are_deferred() {
     let server = server();
     let (from, inbox) = (client(&server, Kind::System), Inbox::with_priority());
     let to = Client::new(&server, Kind::JetStream, server.global_account(), &inbox);
-    let priority = SubscribeOptions { has_priority: true, ..SubscribeOptions::default() };
+    let priority = SubscribeOptions::of(Receiver::Peer);
     to.subscribe(b"orders", None, 1).expect("subscribes");
     to.subscribe_as(b"raft", None, 2, priority).expect("subscribes");
     let mut publisher = Publisher::new(server);
     let mut send = |subject: &str| {
-        assert!(publisher.publish(&from, &outgoing(subject, "")));
+        assert!(publisher.publish(&from, Cause::Request, &outgoing(subject, "")));
         publisher.hand_over();
     };
     inbox.defer();

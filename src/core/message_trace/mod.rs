@@ -19,6 +19,7 @@ use crate::core::peers::ClientShared;
 use crate::core::peers::Link;
 use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
+use ::jetstream::admission::Cause;
 use ::sublist::{Matches, Subscription as _};
 use events::{Detail, Event, ServerTrace, TracedRequest};
 use jetstream::{Storage, Storing};
@@ -427,7 +428,7 @@ pub struct Trace {
 impl Trace {
     /// The origin to deliver a trace with.
     pub fn origin() -> Origin<'static> {
-        Origin { kind: Kind::Account, ..Origin::client(0, false) }
+        Origin::internal(Kind::Account, 0, Cause::Event)
     }
 }
 

@@ -6,7 +6,7 @@ use super::mqtt;
 use crate::base::tls::TlsState;
 use crate::core::account::Account;
 use crate::core::auth::delivery_filter;
-use crate::core::delivery::{FORBIDDEN_MARK, OwnedMessage};
+use crate::core::delivery::OwnedMessage;
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share, ShownSubject};
 use crate::core::peers::{ClientShared, LinkLimits, LinkLog};
 use cluster::links::forwarding::Side;
@@ -393,13 +393,9 @@ impl Link {
         } else {
             queues
         };
-        let marked: Vec<&[u8]>;
-        let queues = if origin.shows_forbidden && message.shown.is_some() && self.has_extensions {
-            marked = [queues, FORBIDDEN_MARK.as_slice()].concat();
-            marked.as_slice()
-        } else {
-            queues
-        };
+        // Go servers would ignore the marks.
+        let marked = if self.has_extensions { origin.marked(message, queues) } else { None };
+        let queues = marked.as_deref().unwrap_or(queues);
 
         let leaf = self.kind == Kind::Leaf;
         let line = MessageLine {

@@ -22,6 +22,7 @@ use crate::core::peers::ClientShared;
 use crate::core::server::Notice;
 use crate::core::server::ServerCore;
 use crate::services::reply_subject;
+use jetstream::admission::Cause;
 use jiff::Timestamp;
 use nkeys::{KeyPair, XKey};
 use parking_lot::Mutex;
@@ -314,7 +315,7 @@ impl Thread {
             body: &body,
         };
         // If no service is listening, the request times out.
-        self.context.publisher.publish(&client, &message);
+        self.context.publisher.publish(&client, Cause::Request, &message);
 
         let deadline = Instant::now() + timeout;
         let pending = Pending { ask, account, user_key, deadline, placing: None };

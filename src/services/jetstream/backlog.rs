@@ -229,6 +229,7 @@ mod tests {
     use crate::core::delivery::Kind;
     use crate::core::internal::{Client, INBOX_HOLD_BYTES, Outgoing, Publisher};
     use eventloop::BatchSink;
+    use jetstream::admission::Cause;
 
     /// The accounts `a`, `b` and the system account `s`, which all subscribe with one inbox.
     struct Rig {
@@ -273,7 +274,7 @@ mod tests {
                         header: header.as_bytes(),
                         ..Outgoing::default()
                     };
-                    assert!(self.publisher.publish(from, &message));
+                    assert!(self.publisher.publish(from, Cause::Request, &message));
                 }
                 self.publisher.hand_over();
             }
@@ -356,8 +357,11 @@ mod tests {
             let to = Client::new(rig.publisher.server(), Kind::JetStream, from.account(), &other);
             let interest = to.subscribe(b"x.y", None, 1).expect("subscribes");
             let body = &vec![0; bytes];
-            rig.publisher
-                .publish(&from, &Outgoing { subject: b"x.y", body, ..Outgoing::default() });
+            rig.publisher.publish(
+                &from,
+                Cause::Request,
+                &Outgoing { subject: b"x.y", body, ..Outgoing::default() },
+            );
             rig.publisher.hand_over();
             interest.end();
             let mut batches = VecDeque::new();

@@ -10,13 +10,14 @@ use crate::base::nkey::{self, KeyType};
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::delivery::Kind;
 use crate::core::internal::{
-    Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Takes, Watch,
+    Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Watch,
 };
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, steps};
 use ahash::RandomState;
 use bytes::Bytes;
+use jetstream::admission::Cause;
 use jetstream::api::subjects::is_served_by_asset;
 use jetstream::config::StreamConfig;
 use jetstream::intervention::Intervention;
@@ -126,50 +127,6 @@ pub(super) fn target_of(tag: u64) -> Option<Target> {
         15 => Target::DeadLetter(ConsumerId::new(id)),
         _ => return None,
     })
-}
-
-/// Which subject a target reads. Most take their request from it, so it must be the checked one.
-fn taken_by(target: Target) -> Takes {
-    match target {
-        Target::Publish(_) => Takes::Stored,
-        Target::Source(..) | Target::Forwarded => Takes::Shown,
-        Target::Api
-        | Target::DirectGet(_)
-        | Target::DirectGetLast(_)
-        | Target::Ack(_)
-        | Target::StreamAck(_)
-        | Target::FlowControl(_)
-        | Target::Next(_)
-        | Target::DeadLetter(_)
-        | Target::SnapshotAck(_)
-        | Target::Restore(_)
-        | Target::Group(_)
-        | Target::Fallback
-        | Target::Cluster => Takes::Routed,
-    }
-}
-
-/// Whether a target takes no message of any stream import. The API needs the requester's identity,
-/// which only a service import provides, and the other such targets listen only to servers.
-fn ignores_stream_imports(target: Target) -> bool {
-    match target {
-        Target::Api
-        | Target::Forwarded
-        | Target::Fallback
-        | Target::DeadLetter(_)
-        | Target::Group(_)
-        | Target::Cluster => true,
-        Target::Publish(_)
-        | Target::Source(..)
-        | Target::DirectGet(_)
-        | Target::DirectGetLast(_)
-        | Target::Ack(_)
-        | Target::StreamAck(_)
-        | Target::FlowControl(_)
-        | Target::Next(_)
-        | Target::SnapshotAck(_)
-        | Target::Restore(_) => false,
-    }
 }
 
 /// The tag of a watch.
@@ -386,7 +343,7 @@ impl Host for Driver<'_> {
     fn send_system(&mut self, subject: &str, payload: &[u8]) {
         let Some(client) = &self.subscriptions.system else { return };
         let message = Message { subject: subject.as_bytes(), body: payload, ..Message::default() };
-        self.publisher.publish(client, &message);
+        self.publisher.publish(client, Cause::Event, &message);
     }
 
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
@@ -483,15 +440,8 @@ impl Host for Driver<'_> {
         let is_service = target == Target::Api;
         let is_system = subscriptions.system.as_ref().is_some_and(|c| c.account().name == account);
         let refuses = (is_service && !is_system).then_some(is_served_by_asset as fn(&[u8]) -> bool);
-        let options = SubscribeOptions {
-            refuses,
-            takes: taken_by(target),
-            ignores_stream_imports: ignores_stream_imports(target),
-            is_service,
-            is_everywhere: is_service && !is_system && subscriptions.clustered,
-            is_routed: is_service,
-            has_priority: matches!(target, Target::Group(_) | Target::Cluster),
-        };
+        let is_everywhere = is_service && !is_system && subscriptions.clustered;
+        let options = SubscribeOptions { receiver: target.receiver(), refuses, is_everywhere };
 
         let queue = queue.map(str::as_bytes);
         match client.subscribe_as(subject.as_bytes(), queue, tag, options) {

@@ -16,6 +16,7 @@ use crate::core::internal::{Client, Outgoing as Message, Publisher};
 use crate::core::message_trace::{self, Tracer};
 use crate::core::server::ServerCore;
 use ::sublist::steps;
+use jetstream::admission::Cause;
 use jetstream::intervention::Intervention;
 use jetstream::shard::Outgoing;
 use std::cell::RefCell;
@@ -69,7 +70,7 @@ struct ChargedAccount {
 
 enum Deferred {
     /// The sender, and the fields of an [`Outgoing`] in their order.
-    Message(Arc<Client>, [Vec<u8>; 5]),
+    Message(Arc<Client>, Cause, [Vec<u8>; 5]),
     Trace(Box<Tracer>),
 }
 
@@ -89,9 +90,9 @@ impl MatchBudget {
     ) -> bool {
         let account = from.account();
         if let Some(charged) = self.over_budget(account) {
-            let Outgoing { to, subject, reply, header, payload } = message;
+            let Outgoing { cause, to, subject, reply, header, payload } = message;
             let parts = [to, subject, reply, header, payload].map(<[u8]>::to_vec);
-            return charged.defer(Deferred::Message(from.clone(), parts));
+            return charged.defer(Deferred::Message(from.clone(), cause, parts));
         }
 
         let (spent, is_received) = steps::of(|| send_now(publisher, from, message));
@@ -230,36 +231,40 @@ impl ChargedAccount {
 impl Deferred {
     fn account(&self) -> &Account {
         match self {
-            Deferred::Message(from, _) => from.account(),
+            Deferred::Message(from, ..) => from.account(),
             Deferred::Trace(tracer) => tracer.account(),
         }
     }
 
     fn subject(&self) -> &[u8] {
         match self {
-            Deferred::Message(_, [to, ..]) => to,
+            Deferred::Message(.., [to, ..]) => to,
             Deferred::Trace(tracer) => tracer.destination().as_bytes(),
         }
     }
 
     fn bytes(&self) -> usize {
         match self {
-            Deferred::Message(_, parts) => parts.iter().map(Vec::len).sum(),
+            Deferred::Message(.., parts) => parts.iter().map(Vec::len).sum(),
             Deferred::Trace(tracer) => tracer.bytes(),
         }
     }
 
     fn is_delivery(&self) -> bool {
-        matches!(self, Deferred::Message(_, [to, subject, ..]) if to != subject)
+        matches!(self, Deferred::Message(.., [to, subject, ..]) if to != subject)
     }
 
     fn send(self, publisher: &mut Publisher) {
         match self {
-            Deferred::Message(from, parts) => {
+            Deferred::Message(from, cause, parts) => {
                 let [to, subject, reply, header, payload] = parts.each_ref().map(Vec::as_slice);
                 // Whatever their size: together, the deferred messages could overrun a link.
                 if !publisher.would_overrun_link(from.account(), to, header.len() + payload.len()) {
-                    publish(publisher, &from, Outgoing { to, subject, reply, header, payload });
+                    publish(
+                        publisher,
+                        &from,
+                        Outgoing { cause, to, subject, reply, header, payload },
+                    );
                 }
             }
             Deferred::Trace(tracer) => message_trace::publish(publisher, *tracer),
@@ -291,9 +296,9 @@ fn publish(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> b
         body: message.payload,
     };
     if message.to == message.subject {
-        publisher.publish(from, &sent)
+        publisher.publish(from, message.cause, &sent)
     } else {
-        publisher.publish_by(from, message.to, &sent)
+        publisher.publish_by(from, message.cause, message.to, &sent)
     }
 }
 

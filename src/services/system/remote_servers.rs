@@ -9,6 +9,7 @@ use crate::core::events::Events;
 use crate::core::internal::Received;
 use crate::core::latency::PartialLatencies;
 use crate::services::reply_subject;
+use jetstream::admission::Cause;
 use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -182,7 +183,7 @@ impl SystemThread<'_> {
         let reply = format!("$SYS._INBOX_.{}", self.server().core().info().server_id);
         let stamp = self.stamp();
         let body = serde_json::json!({ "server": stamp, "acc": account }).to_string();
-        self.publish(subject.as_bytes(), reply.as_bytes(), b"", body.as_bytes());
+        self.publish(Cause::Request, subject.as_bytes(), reply.as_bytes(), b"", body.as_bytes());
     }
 
     /// Responds with the number of subscribers on all servers; `found` is the local count.
@@ -195,7 +196,7 @@ impl SystemThread<'_> {
     ) {
         let left = account.remote_connections.servers();
         if left == 0 || self.others.counts.len() >= MAX_COUNTS {
-            return self.send(reply, found.to_string().as_bytes());
+            return self.answer(reply, found.to_string().as_bytes());
         }
         let inbox = reply_subject(self.server().core());
         let queue = data_encoding::BASE64.encode(queue.as_bytes());
@@ -203,7 +204,7 @@ impl SystemThread<'_> {
         // Plain structures in memory always serialise.
         let body = json_write::to_vec(&question).unwrap_or_default();
         let deadline = Instant::now() + COUNT_TIME;
-        self.publish(b"$SYS.REQ.ACCOUNT.NSUBS", inbox.as_bytes(), b"", &body);
+        self.publish(Cause::Request, b"$SYS.REQ.ACCOUNT.NSUBS", inbox.as_bytes(), b"", &body);
         self.others.counts.push(Count { inbox, reply: reply.to_vec(), found, left, deadline });
     }
 
@@ -218,7 +219,7 @@ impl SystemThread<'_> {
         count.left = count.left.saturating_sub(1);
         if count.left == 0 {
             let count = counts.swap_remove(at);
-            self.send(&count.reply, count.found.to_string().as_bytes());
+            self.answer(&count.reply, count.found.to_string().as_bytes());
         }
     }
 
@@ -238,7 +239,7 @@ impl SystemThread<'_> {
     pub(super) fn expire_remote_state(&mut self, now: Instant) {
         let late = self.others.counts.extract_if(.., |count| count.deadline <= now);
         for count in late.collect::<Vec<_>>() {
-            self.send(&count.reply, count.found.to_string().as_bytes());
+            self.answer(&count.reply, count.found.to_string().as_bytes());
         }
         for id in self.others.check(now) {
             let subject = server_subject(&id, "STATSZ");

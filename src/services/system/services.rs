@@ -17,6 +17,7 @@ use crate::core::account::Account;
 use crate::core::account::responses::REPLY_PREFIX;
 use crate::core::delivery::Kind;
 use crate::core::events::ServerInfo;
+use crate::core::internal::SubscribeOptions;
 use crate::core::internal::{Client, Interest, Received};
 use crate::core::server::Notice;
 use crate::core::server::ServerCore;
@@ -33,6 +34,7 @@ use crate::services::profile::runtime_profiles::SnapshotProfile;
 use crate::services::server::ServerServices;
 use ::sublist::subject::tokens;
 use data_encoding::BASE64;
+use jetstream::admission::{Cause, Receiver};
 use parser::compat::json_write;
 use serde::Serialize;
 use std::sync::Arc;
@@ -76,6 +78,8 @@ enum Service {
     ClaimsUpdate,
     /// A response to a request of this server.
     Answer,
+    /// The response to a request for the connections of an account.
+    AnswerOfConnections,
     /// An account's connection counts on another server.
     RemoteConnections,
     /// Statistics of another server.
@@ -143,7 +147,7 @@ fn subscriptions(server: &ServerCore) -> Vec<(String, Service)> {
     let mut all = vec![
         (format!("$SYS._INBOX.{hash}.*"), Service::Answer),
         ("$SYS.SERVER.ACCOUNT.*.CONNS".to_owned(), Service::RemoteConnections),
-        (format!("$SYS._INBOX_.{id}"), Service::RemoteConnections),
+        (format!("$SYS._INBOX_.{id}"), Service::AnswerOfConnections),
         ("$SYS.REQ.ACCOUNT.NSUBS".to_owned(), Service::Nsubs),
         (server_subject("*", "STATSZ"), Service::RemoteStats),
         (server_subject("*", "SHUTDOWN"), Service::RemoteShutdown),
@@ -181,7 +185,7 @@ fn subscriptions(server: &ServerCore) -> Vec<(String, Service)> {
     all
 }
 
-const SERVICES: [Service; 38] = [
+const SERVICES: [Service; 39] = [
     Service::Idz,
     Service::Statsz,
     Service::Varz,
@@ -215,6 +219,7 @@ const SERVICES: [Service; 38] = [
     Service::Nsubs,
     Service::ClaimsUpdate,
     Service::Answer,
+    Service::AnswerOfConnections,
     Service::RemoteConnections,
     Service::RemoteStats,
     Service::RemoteShutdown,
@@ -222,13 +227,21 @@ const SERVICES: [Service; 38] = [
     Service::RemoteLeafnode,
 ];
 
+impl Service {
+    fn receiver(self) -> Receiver {
+        let is_inbox = matches!(self, Service::Answer | Service::AnswerOfConnections);
+        if is_inbox { Receiver::Inbox } else { Receiver::Service }
+    }
+}
+
 /// Subscribes to everything that is served.
 pub(super) fn subscribe(server: &ServerServices, client: &Arc<Client>) -> Vec<Interest> {
     let mut interests = Vec::new();
     for (at, (subject, service)) in subscriptions(server.core()).into_iter().enumerate() {
         // The Go server's first one has number 2.
         tracing::subscribed(server.core(), &subject, at + 2);
-        match client.subscribe(subject.as_bytes(), None, service as u64) {
+        let options = SubscribeOptions::of(service.receiver());
+        match client.subscribe_as(subject.as_bytes(), None, service as u64, options) {
             Ok(interest) => interests.push(interest),
             Err(e) => log_error!(
                 server.core().log,
@@ -583,6 +596,7 @@ impl ServiceRequest<'_> {
             | Service::Nsubs
             | Service::ClaimsUpdate
             | Service::Answer
+            | Service::AnswerOfConnections
             | Service::RemoteConnections
             | Service::RemoteStats
             | Service::RemoteShutdown
@@ -649,7 +663,9 @@ pub(super) fn serve(thread: &mut SystemThread<'_>, message: &Received<'_>, reque
             thread.requests.handle_reply(message);
             thread.handle_subscriber_count(message);
         }
-        Service::RemoteConnections => thread.handle_remote_connections(message),
+        Service::AnswerOfConnections | Service::RemoteConnections => {
+            thread.handle_remote_connections(message)
+        }
         Service::RemoteStats => thread.handle_remote_stats(message),
         Service::RemoteShutdown => thread.handle_remote_shutdown(message),
         Service::Latency => thread.handle_remote_latency(message),
@@ -665,7 +681,7 @@ pub(super) fn serve(thread: &mut SystemThread<'_>, message: &Received<'_>, reque
                 host: info.host.clone(),
                 id: info.server_id.clone(),
             };
-            thread.event(message.reply, &id);
+            thread.send_json(Cause::Answer, message.reply, &id);
         }
         Service::DebugSubscribers => subscribers::serve_debug(thread, message),
         Service::Statusz => serve_status(thread, &request),
@@ -688,10 +704,10 @@ fn respond(thread: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outcome: 
     };
     let body = envelope(&thread.stamp(), data, error);
     if error.is_some() {
-        return thread.send(reply, &body);
+        return thread.answer(reply, &body);
     }
     let (header, body) = encoding.encode(body);
-    thread.publish(reply, b"", &header, &body);
+    thread.publish(Cause::Answer, reply, b"", &header, &body);
 }
 
 fn serve_statsz(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
@@ -706,11 +722,11 @@ fn serve_statsz(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
     match Options::decode(message.body, "StatszEventOptions", &[]) {
         Err(text) => {
             let body = envelope(&thread.stamp(), None, Some((400, &text)));
-            thread.send(reply, &body);
+            thread.answer(reply, &body);
         }
         Ok(options) if !options.concerns(request.server.core()) => {}
         Ok(_) if message.reply.is_empty() => thread.broadcast_stats(),
-        Ok(_) => thread.send_stats(reply),
+        Ok(_) => thread.send_stats(Cause::Answer, reply),
     }
 }
 
@@ -744,7 +760,7 @@ fn serve_conns(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
     {
         let event =
             ConnectionsEvent::new(thread.next_id(), thread.stamp(), AccountStat::of(&account));
-        thread.event(message.reply, &event);
+        thread.send_json(Cause::Answer, message.reply, &event);
     }
 }
 
@@ -755,7 +771,7 @@ fn serve_claims(thread: &mut SystemThread<'_>, message: &Received<'_>) {
     updates::log(&thread.server().core().log, &outcome);
     if !message.reply.is_empty() {
         let body = updates::encode(thread.stamp(), &outcome);
-        thread.send(message.reply, &body);
+        thread.answer(message.reply, &body);
     }
 }
 

@@ -82,7 +82,7 @@ pub(super) fn serve_nsubs(thread: &mut SystemThread<'_>, message: &Received<'_>)
     let queue = BASE64.decode(options.text("queue").as_bytes()).unwrap_or_default();
     let queue = Some(queue.as_slice()).filter(|q| !q.is_empty());
     let Some(count) = count_subscribers(&account, &options.text("subject"), queue) else { return };
-    thread.send(message.reply, count.to_string().as_bytes());
+    thread.answer(message.reply, count.to_string().as_bytes());
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ use crate::services::monitor::accstatz::AccountStat;
 use crate::services::profile::CpuProfile;
 use crate::services::reply_subject;
 use crate::services::server::ServerServices;
+use jetstream::admission::Cause;
 use parser::compat::json_write;
 use serde::Serialize;
 use std::io;
@@ -89,16 +90,23 @@ impl SystemThread<'_> {
     }
 
     /// Publishes in the system account, with a reply subject and a header unless they are empty.
-    pub(super) fn publish(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
+    pub(super) fn publish(
+        &mut self,
+        cause: Cause,
+        subject: &[u8],
+        reply: &[u8],
+        header: &[u8],
+        body: &[u8],
+    ) {
         tracing::sent(self.context.server(), subject, header, body);
         self.sent_bytes += body.len() as u64;
         let message = Outgoing { subject, reply, header, body };
-        self.context.publisher.publish(self.system.client(), &message);
+        self.context.publisher.publish(self.system.client(), cause, &message);
     }
 
-    /// Publishes in the system account.
-    pub(super) fn send(&mut self, subject: &[u8], body: &[u8]) {
-        self.publish(subject, b"", b"", body);
+    /// Responds in the system account.
+    pub(super) fn answer(&mut self, reply: &[u8], body: &[u8]) {
+        self.publish(Cause::Answer, reply, b"", b"", body);
     }
 
     /// Publishes in any account.
@@ -114,16 +122,20 @@ impl SystemThread<'_> {
     }
 
     /// Publishes JSON in the system account.
-    pub(super) fn event(&mut self, subject: impl AsRef<[u8]>, event: &impl Serialize) {
+    pub(super) fn send_json(&mut self, cause: Cause, subject: &[u8], value: &impl Serialize) {
         // Plain structures in memory always serialise.
-        let body = json_write::to_vec(event).unwrap_or_default();
-        self.send(subject.as_ref(), &body);
+        let body = json_write::to_vec(value).unwrap_or_default();
+        self.publish(cause, subject, b"", b"", &body);
+    }
+
+    fn event(&mut self, subject: impl AsRef<[u8]>, event: &impl Serialize) {
+        self.send_json(Cause::Event, subject.as_ref(), event);
     }
 
     /// Sends the statistics to that subject.
-    pub(super) fn send_stats(&mut self, subject: &[u8]) {
+    pub(super) fn send_stats(&mut self, cause: Cause, subject: &[u8]) {
         let message = StatszMessage::of(self.server, self.stamp());
-        self.event(subject, &message);
+        self.send_json(cause, subject, &message);
     }
 
     /// Sends the statistics to all who listen, unless that was done just now.
@@ -133,7 +145,7 @@ impl SystemThread<'_> {
         }
         let subject = server_subject(&self.server().core().info().server_id, "STATSZ");
         if self.system.is_seen(&subject) {
-            self.send_stats(subject.as_bytes());
+            self.send_stats(Cause::Event, subject.as_bytes());
         }
     }
 
@@ -212,7 +224,7 @@ impl SystemThread<'_> {
                 let account = report.account.clone();
                 let subject = report.subject.clone();
                 let body = report.into_json(self.next_id());
-                let origin = Origin { kind: Kind::Account, ..Origin::client(0, false) };
+                let origin = Origin::internal(Kind::Account, 0, Cause::Event);
                 self.send_in(&account, &origin, subject.as_bytes(), &body);
             }
             TenantWork::AuthError(ended, account) => {
@@ -220,7 +232,7 @@ impl SystemThread<'_> {
                 // Plain structures in memory always serialise.
                 let body = json_write::to_vec(&event).unwrap_or_default();
                 let subject = ACCOUNT_AUTH_ERROR_SUBJECT.as_bytes();
-                let origin = self.system.client().origin();
+                let origin = self.system.client().origin(Cause::Event);
                 self.send_in(&account, &origin, subject, &body);
             }
         }
@@ -262,7 +274,7 @@ impl SystemThread<'_> {
                 }
                 PartialLatency::Theirs(theirs) => {
                     let id = self.next_id();
-                    self.send(&theirs.subject(), &theirs.into_json(id));
+                    self.publish(Cause::Event, &theirs.subject(), b"", b"", &theirs.into_json(id));
                 }
             },
             Command::LeafnodeConnected(account) => {
@@ -297,7 +309,7 @@ impl SystemThread<'_> {
             Command::Request(request) => {
                 let inbox = reply_subject(self.server.core());
                 let (subject, body) = (request.subject.as_bytes(), request.body.as_bytes());
-                self.publish(subject, inbox.as_bytes(), outgoing::HEADER, body);
+                self.publish(Cause::Request, subject, inbox.as_bytes(), outgoing::HEADER, body);
                 self.requests.add(inbox, *request, Instant::now());
             }
             Command::LameDuck => {

@@ -299,3 +299,16 @@ fn a_header_gives_a_device_no_reserved_response_topic() {
         assert_eq!(String::from_utf8_lossy(&properties).contains(topic), is_shown, "{topic}");
     }
 }
+
+#[test]
+fn a_response_topic_stores_nothing_in_a_stream() {
+    let server = start("", "");
+    let mut nats = crate::client(&server, "");
+    crate::create(&mut nats, "reading", "");
+    crate::create(&mut nats, "key", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]));
+    let response_topic = [vec![0x08], support::mqtt_wire::text("key")].concat();
+    device.send(device.publish_packet("reading", 0, 0, &response_topic, b"21"));
+    server.wait_for_log(r#"unstored_answer, account "$G", subject "key""#);
+    assert_eq!(crate::api(&mut nats, "STREAM.INFO.key", "")["state"]["messages"], 0);
+}

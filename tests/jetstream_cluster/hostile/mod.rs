@@ -13,6 +13,7 @@
 //!
 //! After a finding the walk goes on with new servers, and the test fails at its end.
 
+mod admission;
 mod archives;
 mod connection;
 mod deployment;

@@ -19,6 +19,7 @@ use super::interest_barrier::InterestBarrier;
 use crate::raft::Time;
 use crate::shard::{ClusterContext, Settings};
 use bytes::Bytes;
+use jetstream::admission::Cause;
 use jetstream::api::subjects::PREFIX;
 use jetstream::headers;
 use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
@@ -286,12 +287,12 @@ pub(crate) fn outbound(message: Incoming, reply: Bytes, client: &serde_json::Val
 /// Sends a request to all other servers.
 pub(crate) fn publish(system: &str, message: &Incoming, out: &mut dyn Host) {
     let Incoming { subject, reply, header, payload } = message;
-    let message = Outgoing { reply, header, ..Outgoing::plain(subject, payload) };
+    let message = Outgoing { reply, header, ..Outgoing::new(Cause::Request, subject, payload) };
     out.send(system, ClientId::API, message);
 }
 
 fn deliver(client: &Waiting, response: &Incoming, out: &mut dyn Host) {
-    let message = Outgoing::plain(&client.reply, &response.payload);
+    let message = Outgoing::answer(&client.reply, &response.payload);
     out.send(&client.account, ClientId::API, Outgoing { header: &response.header, ..message });
 }
 

@@ -182,7 +182,7 @@ impl HeldRequests {
             && assigned.group.is_replicated()
         {
             // The election of an unused consumer may be queued behind thousands of others.
-            let wake = Outgoing::plain(WAKE_SUBJECT.as_bytes(), assigned.group.name.as_bytes());
+            let wake = Outgoing::to_peer(WAKE_SUBJECT.as_bytes(), assigned.group.name.as_bytes());
             cx.out.send(&cx.settings.system_account, ClientId::API, wake);
         }
         self.hold(consumer, Unserved::of(message), cx);

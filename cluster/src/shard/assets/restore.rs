@@ -88,7 +88,7 @@ impl Restore {
         if (self.awaited.is_empty() || self.ended + LEADER_WAIT <= cx.time)
             && let Some((subject, json)) = self.reply.take()
         {
-            cx.out.send(account, ClientId::API, Outgoing::plain(&subject, &json));
+            cx.out.send(account, ClientId::API, Outgoing::answer(&subject, &json));
             self.due = cx.time;
         }
 

@@ -175,7 +175,7 @@ impl Partners {
             } else if beats {
                 let mut payload = self.own.to_le_bytes().to_vec();
                 partner.digests.iter().for_each(|digest| payload.put_u32_le(*digest));
-                out.send(account, ClientId::API, Outgoing::plain(to.as_bytes(), &payload));
+                out.send(account, ClientId::API, Outgoing::to_peer(to.as_bytes(), &payload));
             }
 
             let is_lost = !partner.liveness.is_live(parameters.silence(), now);

@@ -204,7 +204,7 @@ impl Transport {
         let none = Bytes::new();
         let mut deliver = |to: &[u8], reply: &Bytes, payload: &[u8]| {
             let reply = self.reply_subject(reply);
-            let message = Message { reply: &reply, ..Message::plain(to, payload) };
+            let message = Message { reply: &reply, ..Message::to_peer(to, payload) };
             out.send(&self.account, self.id.client(), message);
         };
 

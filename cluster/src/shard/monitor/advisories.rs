@@ -39,7 +39,7 @@ impl Advisory<'_> {
         }
 
         let json = Value::Object(advisory).to_string();
-        cx.out.send(account, ClientId::API, Outgoing::plain(subject.as_bytes(), json.as_bytes()));
+        cx.out.send(account, ClientId::API, Outgoing::event(subject.as_bytes(), json.as_bytes()));
     }
 }
 

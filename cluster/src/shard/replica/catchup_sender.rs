@@ -293,7 +293,7 @@ impl CatchupSenders {
                 let message = Outgoing {
                     reply: reply.as_bytes(),
                     header: &header,
-                    ..Outgoing::plain(&served.inbox, &entry)
+                    ..Outgoing::to_peer(&served.inbox, &entry)
                 };
                 cx.out.send(system, ClientId::API, message);
 
@@ -306,7 +306,7 @@ impl CatchupSenders {
 
             served.is_paused = served.spent_until > cx.time;
             if served.next > served.last {
-                cx.out.send(system, ClientId::API, Outgoing::plain(&served.inbox, b""));
+                cx.out.send(system, ClientId::API, Outgoing::to_peer(&served.inbox, b""));
             }
         }
         self.stop(|served| failed.contains(&served.inbox), cx);

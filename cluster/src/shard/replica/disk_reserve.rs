@@ -48,7 +48,7 @@ impl DiskReserve {
         let is_full = self.check();
         cx.engine_context().set_disk_full(is_full);
         if is_full {
-            let message = Outgoing::plain(FULL_SUBJECT.as_bytes(), &cx.own.0);
+            let message = Outgoing::to_peer(FULL_SUBJECT.as_bytes(), &cx.own.0);
             cx.out.send(&cx.settings.system_account, ClientId::API, message);
         }
         is_full

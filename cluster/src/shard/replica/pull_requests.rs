@@ -207,7 +207,7 @@ pub(crate) fn send(
     let mut sent_bytes = 0;
     for peer in raft.members().peers.iter().filter(|peer| **peer != cx.own) {
         let subject = subject(*peer);
-        let message = Outgoing { header: &header, ..Outgoing::plain(subject.as_bytes(), &list) };
+        let message = Outgoing { header: &header, ..Outgoing::to_peer(subject.as_bytes(), &list) };
         cx.out.send(&cx.settings.system_account, id.client(), message);
         sent_bytes += subject.len() + header.len() + list.len();
     }

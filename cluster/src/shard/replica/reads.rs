@@ -257,7 +257,7 @@ fn serve(stream: StreamId, read: Read, error: Option<&[u8]>, cx: &mut ClusterCon
             );
         }
         (Read::Refusal(reply, _), None) => {
-            cx.out.send(account, from, Outgoing::plain(&reply.subject, &reply.payload));
+            cx.out.send(account, from, Outgoing::answer(&reply.subject, &reply.payload));
         }
         (
             Read::DirectGet(_, Incoming { reply: to, .. })
@@ -265,7 +265,7 @@ fn serve(stream: StreamId, read: Read, error: Option<&[u8]>, cx: &mut ClusterCon
             Some(header),
         ) => {
             if !to.is_empty() {
-                cx.out.send(account, from, Outgoing { header, ..Outgoing::plain(&to, b"") });
+                cx.out.send(account, from, Outgoing { header, ..Outgoing::answer(&to, b"") });
             }
         }
         (Read::MessageGet(request), _) => request.resume(|request| {

@@ -234,11 +234,11 @@ impl Host for Port<'_> {
     ) -> bool {
         let payload = payload_crlf.strip_suffix(b"\r\n").expect("a line end");
         self.router.large_shares += 1;
-        self.queue(account, from, Outgoing { reply, ..Outgoing::plain(subject, payload) })
+        self.queue(account, from, Outgoing { reply, ..Outgoing::to_peer(subject, payload) })
     }
 
     fn send_system(&mut self, subject: &str, payload: &[u8]) {
-        self.send(SYSTEM, ClientId(u64::MAX), Outgoing::plain(subject.as_bytes(), payload));
+        self.send(SYSTEM, ClientId(u64::MAX), Outgoing::to_peer(subject.as_bytes(), payload));
     }
 
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {

@@ -191,7 +191,7 @@ impl<'a> Request<'a> {
                     None => cx.replies.hold(Some(awaited), held.with_header(header), cx.out),
                 }
             } else {
-                let plain = Outgoing::plain(&message.reply, &json);
+                let plain = Outgoing::answer(&message.reply, &json);
                 cx.out.send(replies_in, ClientId::API, Outgoing { header: &header, ..plain });
             }
         }

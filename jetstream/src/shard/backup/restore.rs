@@ -175,7 +175,7 @@ impl Restoring {
                     return self.end(&reply, Err(error), cx);
                 }
                 self.waiting_bytes -= chunk.len();
-                cx.out.send(&self.account, ClientId::API, Outgoing::plain(&reply, b""));
+                cx.out.send(&self.account, ClientId::API, Outgoing::answer(&reply, b""));
             }
             return;
         }
@@ -234,7 +234,7 @@ impl Restoring {
                 self.unpacker = Some(*unpacker);
                 if let Some((reply, chunk)) = self.chunks.pop_front() {
                     self.waiting_bytes -= chunk.len();
-                    cx.out.send(&self.account, ClientId::API, Outgoing::plain(&reply, b""));
+                    cx.out.send(&self.account, ClientId::API, Outgoing::answer(&reply, b""));
                 }
                 self.resume(cx);
             }
@@ -294,7 +294,7 @@ impl Restoring {
         if is_held {
             self.held_reply = Some((Bytes::copy_from_slice(reply), json));
         } else if !reply.is_empty() {
-            cx.out.send(account, ClientId::API, Outgoing::plain(reply, &json));
+            cx.out.send(account, ClientId::API, Outgoing::answer(reply, &json));
         }
     }
 

@@ -266,7 +266,7 @@ impl Snapshot {
         let from = self.stream.client();
         let mut is_last = false;
         for chunk in &chunks {
-            let message = Outgoing::plain(to, chunk);
+            let message = Outgoing::answer(to, chunk);
             if chunk.len() < self.chunk_bytes {
                 is_last = true;
                 if !chunk.is_empty() {
@@ -341,7 +341,7 @@ impl Snapshot {
         let is_small = matches!(end, End::Complete) && self.chunks == 0;
         let header = if is_small { String::new() } else { end.header() };
         let to = self.deliver_subject.as_bytes();
-        let message = Outgoing { header: header.as_bytes(), ..Outgoing::plain(to, b"") };
+        let message = Outgoing { header: header.as_bytes(), ..Outgoing::answer(to, b"") };
         cx.out.send(&self.account, self.stream.client(), message);
 
         let Snapshot { ref account, ref name, bytes, started, .. } = *self;

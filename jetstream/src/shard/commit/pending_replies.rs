@@ -148,7 +148,7 @@ impl PendingReply {
                 (Vec::new(), Response { kind: self.kind, error, body: EmptyBody {} }.to_json())
             }
         };
-        let message = Outgoing { header: &header, ..Outgoing::plain(&self.reply, &json) };
+        let message = Outgoing { header: &header, ..Outgoing::answer(&self.reply, &json) };
         out.send(&self.account, ClientId::API, message);
     }
 }
@@ -268,7 +268,7 @@ impl PendingReplies {
     pub(crate) fn send_delayed(&mut self, now: Timestamp, out: &mut dyn Host) {
         while let Some(Delayed { account, reply, json, .. }) = self.pop_due(now) {
             if !reply.is_empty() {
-                out.send(&account, ClientId::API, Outgoing::plain(&reply, &json));
+                out.send(&account, ClientId::API, Outgoing::answer(&reply, &json));
             }
         }
     }

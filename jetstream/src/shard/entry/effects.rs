@@ -4,6 +4,7 @@
 
 use super::notifications::Removal;
 use super::retention::Release;
+use crate::admission::Cause;
 use crate::config::RetentionPolicy;
 use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use crate::shard::scheduler::job::JobClass;
@@ -124,7 +125,7 @@ impl StreamEntry {
             match effect {
                 StreamEffect::Send(message) => {
                     sent += 1;
-                    let plain = Outgoing::plain(&message.subject, &message.payload);
+                    let plain = Outgoing::new(message.cause, &message.subject, &message.payload);
                     let (reply, header) = (&message.reply[..], &message.header[..]);
                     cx.out.send(account, self.id.client(), Outgoing { reply, header, ..plain });
                 }
@@ -166,7 +167,7 @@ impl StreamEntry {
                 }
                 StreamEffect::Advisory { subject, json } => {
                     if cx.out.has_interest(account, subject.as_bytes()) {
-                        let message = Outgoing::plain(subject.as_bytes(), &json);
+                        let message = Outgoing::event(subject.as_bytes(), &json);
                         cx.out.send(account, ClientId::API, message);
                     }
                 }
@@ -267,7 +268,9 @@ impl StreamEntry {
         while let Some(effect) = entry.next_effect() {
             match effect {
                 ConsumerEffect::Deliver(delivery) => {
+                    let is_push = entry.consumer.config().is_push();
                     let message = Outgoing {
+                        cause: if is_push { Cause::Delivery } else { Cause::Answer },
                         to: &delivery.to,
                         subject: delivery.subject(),
                         reply: &delivery.reply,
@@ -283,7 +286,7 @@ impl StreamEntry {
                 }
                 ConsumerEffect::Send { subject, reply, header } => {
                     let (reply, header) = (&reply[..], &header[..]);
-                    let message = Outgoing { reply, header, ..Outgoing::plain(&subject, b"") };
+                    let message = Outgoing { reply, header, ..Outgoing::answer(&subject, b"") };
                     // Ignore the result: a client that has left needs no status.
                     cx.out.send(account, from, message);
                 }
@@ -291,7 +294,8 @@ impl StreamEntry {
                 // Not from the stream's client, which does not get its own messages: the consumer's
                 // stream may be the one that stores its dead letters.
                 ConsumerEffect::DeadLetter(letter) => {
-                    let plain = Outgoing::plain(letter.subject.as_bytes(), &letter.payload);
+                    let plain =
+                        Outgoing::new(Cause::Copy, letter.subject.as_bytes(), &letter.payload);
                     let (reply, header) = (letter.reply.as_bytes(), &letter.header[..]);
                     cx.out.send(account, ClientId::API, Outgoing { reply, header, ..plain });
                 }
@@ -307,7 +311,7 @@ impl StreamEntry {
                     if cx.out.has_interest(account, subject.as_bytes()) {
                         let domain = cx.settings.domain.as_deref();
                         let json = advisory.to_json(&cx.random.id(), domain);
-                        let message = Outgoing::plain(subject.as_bytes(), &json);
+                        let message = Outgoing::event(subject.as_bytes(), &json);
                         cx.out.send(account, ClientId::API, message);
                     }
                 }
@@ -445,7 +449,7 @@ fn confirm_job(
         entry.stream.hold_confirmation(job, reply, cx.now)
     };
     if let Some(reply) = due {
-        cx.out.send(&entry.account, entry.id.client(), Outgoing::plain(&reply, b""));
+        cx.out.send(&entry.account, entry.id.client(), Outgoing::answer(&reply, b""));
     } else {
         cx.schedule.arm(Asset::Stream(entry.id), entry.stream.own_deadline());
     }

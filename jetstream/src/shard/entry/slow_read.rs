@@ -52,7 +52,7 @@ impl StreamEntry {
             return cost;
         }
 
-        let plain = Outgoing::plain(&response.subject, &response.payload);
+        let plain = Outgoing::answer(&response.subject, &response.payload);
         let message = Outgoing { reply: &response.reply, header: &response.header, ..plain };
         if !cx.out.send(&self.account, self.id.client(), message)
             && (!cx.out.has_interest(&self.account, &response.subject)

@@ -249,7 +249,7 @@ impl Stream {
         match self.stage_atomic(&message, &id, now) {
             Ok(End::None) => {
                 if self.should_reply(&message.reply) {
-                    self.send_held(Outbound::plain(message.reply, ""));
+                    self.send_held(Outbound::answer(message.reply, ""));
                 }
                 Published::Staged
             }

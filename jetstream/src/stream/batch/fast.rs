@@ -172,7 +172,7 @@ impl Stream {
     /// Sends a flow control message, in order with all other responses.
     fn send_flow(&mut self, reply: &Bytes, payload: Bytes) {
         if !reply.is_empty() {
-            self.send_held(Outbound::plain(reply.clone(), payload));
+            self.send_held(Outbound::answer(reply.clone(), payload));
         }
     }
 

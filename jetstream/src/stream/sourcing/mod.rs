@@ -154,7 +154,7 @@ impl Stream {
         for (source, name) in consumers {
             // Nobody reads the reply, but without a subject for it this would count as no request.
             let prefix = request::reply_prefix_for(&source, Some(name.as_str()), &self.context);
-            let deletion = Outbound::plain(request::delete_subject(&source, &name), "");
+            let deletion = Outbound::request(request::delete_subject(&source, &name));
             self.send_now(Outbound { reply: format!("{prefix}.unread").into(), ..deletion });
         }
     }
@@ -428,7 +428,7 @@ impl Stream {
         link.ack_floor = link.ack_floor.and(Some(link.origin_sequence));
         let is_drained = link.is_draining();
         // The reply must not leave before what it acknowledges is durable.
-        self.send_held(Outbound::status(reply, header));
+        self.send_held(Outbound { header: header.into(), ..Outbound::request(reply) });
         if is_drained {
             self.retry(number, now);
         }
@@ -472,7 +472,7 @@ impl Stream {
                     self.context.account, self.config.name
                 ));
             }
-            self.send_held(Outbound::plain(reply, ""));
+            self.send_held(Outbound::request(reply));
         }
     }
 }

@@ -133,7 +133,8 @@ impl Stream {
             }
             Level::Any => {}
         }
-        self.send_now(Outbound { subject, reply: reply.clone(), header: header.into(), payload });
+        let empty = Outbound::request(subject);
+        self.send_now(Outbound { reply: reply.clone(), header: header.into(), payload, ..empty });
     }
 
     /// The consumer to ask for.

@@ -171,7 +171,7 @@ impl Stream {
             let prefix = request::reply_prefix_for(origin, Some(name), &self.context);
             let reply = Bytes::from(self.random.inbox(&prefix));
             self.outbox.push(StreamEffect::Subscribe { id, subject: reply.clone() });
-            let deletion = Outbound::plain(request::delete_subject(origin, name), "");
+            let deletion = Outbound::request(request::delete_subject(origin, name));
             self.send_now(Outbound { reply, ..deletion });
         }
         self.sourcing.retired = all;

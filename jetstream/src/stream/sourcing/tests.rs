@@ -489,7 +489,7 @@ fn flow_control_is_answered_with_what_is_stored_once_it_is_durable() {
     let stalled = b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 1\r\n\
         Nats-Consumer-Stalled: $JS.FC.O.C.w\r\n\r\n";
     let effects = receive(&mut bench, on, "$JS.X.y", "", stalled, "");
-    let expected = Outbound::plain(Bytes::from_static(b"$JS.FC.O.C.w"), "");
+    let expected = Outbound::request(Bytes::from_static(b"$JS.FC.O.C.w"));
     assert_eq!(effects, [StreamEffect::Send(expected)]);
 }
 

@@ -24,11 +24,7 @@ fn message_is_stored_answered_and_told_to_consumers() {
         bench.effects(),
         [
             StreamEffect::Stored { sequence: sequence(1), subject: Bytes::from_static(b"foo.a") },
-            StreamEffect::Send(Outbound {
-                subject: Bytes::from_static(b"_INBOX.1"),
-                payload: Bytes::from_static(br#"{"stream":"S","seq":1}"#),
-                ..Outbound::default()
-            }),
+            StreamEffect::Send(Outbound::answer("_INBOX.1".into(), r#"{"stream":"S","seq":1}"#)),
             StreamEffect::Usage { delta: 5 + 5 + 16 },
         ]
     );

@@ -61,7 +61,11 @@ impl Rig {
     }
 
     fn send(&mut self, account: &str, subject: &str, payload: &[u8]) -> bool {
-        self.host().send(account, ClientId::API, Outgoing::plain(subject.as_bytes(), payload))
+        self.host().send(
+            account,
+            ClientId::API,
+            Outgoing::new(Cause::Request, subject.as_bytes(), payload),
+        )
     }
 
     fn spend_budget(&mut self, account: &str) {
@@ -157,7 +161,7 @@ fn deferred_deliveries_hold_consumers_back_and_not_publishers() {
     let mut rig = Rig::new();
     rig.spend_budget("a");
     let (account, payload) = (rig.account("a"), vec![0; MAX_DELIVERY_BYTES]);
-    let delivery = Outgoing { to: b"to", ..Outgoing::plain(b"stored", &payload) };
+    let delivery = Outgoing { to: b"to", ..Outgoing::new(Cause::Request, b"stored", &payload) };
     assert!(rig.host().send("a", ClientId::API, delivery));
     assert!(rig.host().is_backed_up("a", b"to"));
     assert!(!rig.subscriptions.budget.throttle(&mut rig.publisher, &account));

@@ -17,6 +17,7 @@ use crate::services::operator::claims::{exporters, has_expired, verify};
 use crate::services::operator::resolver::FetchError;
 use crate::services::operator::updates::UpdateOutcome;
 use crate::services::reply_subject;
+use jetstream::admission::Cause;
 use jetstream::shard::AccountSpec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -220,7 +221,7 @@ impl AccountLoader {
             system.subscribe(&reply, None, requests::LOOKUP_REPLY).map_err(|e| e.to_string())?;
         let request =
             Outgoing { subject: subject.as_bytes(), reply: &reply, ..Outgoing::default() };
-        if !self.context.publisher.publish(&system, &request) {
+        if !self.context.publisher.publish(&system, Cause::Request, &request) {
             interest.end();
             return Err("account jwt not found".to_owned());
         }

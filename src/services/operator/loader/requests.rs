@@ -6,9 +6,11 @@ use super::{AccountLoader, Resolver, unix_now};
 use crate::base::jwt::{AccountClaims, decode_account, decode_generic};
 use crate::base::nkey::{self, KeyType};
 use crate::core::events::ServerInfo;
+use crate::core::internal::SubscribeOptions;
 use crate::core::internal::{Outgoing, Received};
 use crate::services::operator::updates::{self, FAILED, SUBJECTS, UpdateOutcome};
 use crate::services::reply_subject;
+use jetstream::admission::{Cause, Receiver};
 use parser::compat::json_write;
 use parser::compat::quote::quote;
 use serde::Serialize;
@@ -69,7 +71,10 @@ impl AccountLoader {
         }
 
         for (subject, queue, tag) in wanted {
-            match system.subscribe(subject.as_bytes(), queue.map(str::as_bytes), tag) {
+            let is_inbox = matches!(tag, PACK_REPLY | REFRESH_REPLY);
+            let options =
+                SubscribeOptions::of(if is_inbox { Receiver::Inbox } else { Receiver::Service });
+            match system.subscribe_as(subject.as_bytes(), queue.map(str::as_bytes), tag, options) {
                 Ok(interest) => self.subscriptions.push(interest),
                 Err(e) => log_error!(log, "error setting up update handling: {e}"),
             }
@@ -229,7 +234,7 @@ impl AccountLoader {
             // Each connection applies changed imports, limits and revocations on its own reactor.
             self.server.connections().await_notices();
             let body = updates::encode(self.server_part(), &outcome);
-            self.send(reply, b"", &body);
+            self.answer(reply, &body);
         }
     }
 
@@ -238,10 +243,18 @@ impl AccountLoader {
         ServerInfo::stamp(self.server.core(), self.sequence)
     }
 
-    pub(super) fn send(&mut self, subject: &[u8], reply: &[u8], body: &[u8]) {
+    pub(super) fn request(&mut self, subject: &[u8], reply: &[u8], body: &[u8]) {
+        self.send(Cause::Request, subject, reply, body);
+    }
+
+    fn answer(&mut self, reply: &[u8], body: &[u8]) {
+        self.send(Cause::Answer, reply, b"", body);
+    }
+
+    fn send(&mut self, cause: Cause, subject: &[u8], reply: &[u8], body: &[u8]) {
         let Some(system) = &self.system else { return };
         let message = Outgoing { subject, reply, body, ..Outgoing::default() };
-        self.context.publisher.publish(system, &message);
+        self.context.publisher.publish(system, cause, &message);
     }
 
     fn lookup_request(&mut self, message: &Received<'_>) {
@@ -254,7 +267,7 @@ impl AccountLoader {
             let account = quote(account);
             log_debug!(self.server.core().log, "DirResolver - Could not find account {account}");
         }
-        self.send(message.reply, b"", found.unwrap_or_default().as_bytes());
+        self.answer(message.reply, found.unwrap_or_default().as_bytes());
     }
 
     fn pack_request(&mut self, message: &Received<'_>) {
@@ -279,11 +292,11 @@ impl AccountLoader {
         let accounts: Vec<String> = packing.accounts.by_ref().take(PACKED_IN_A_TURN).collect();
         let lines: Vec<String> = accounts.iter().filter_map(|a| directory.line(a)).collect();
         for line in lines {
-            self.send(&packing.reply, b"", line.as_bytes());
+            self.answer(&packing.reply, line.as_bytes());
         }
         if packing.accounts.as_slice().is_empty() {
             // An empty message marks the end.
-            return self.send(&packing.reply, b"", b"");
+            return self.answer(&packing.reply, b"");
         }
         self.packing.push_back(packing);
     }
@@ -333,7 +346,7 @@ impl AccountLoader {
         let server = self.server_part();
         // Serialising a plain structure into memory cannot fail.
         let json = json_write::to_vec(&List { data, server }).unwrap_or_default();
-        self.send(message.reply, b"", &json);
+        self.answer(message.reply, &json);
     }
 
     fn delete_request(&mut self, message: &Received<'_>) {

@@ -85,12 +85,12 @@ impl AccountLoader {
     /// Asks a near server, and one behind a gateway, for their claims unless those have this hash.
     fn request_packs(&mut self, hash: &[u8]) {
         let reply = self.sync_inbox.clone();
-        self.send(PACK_SUBJECT.as_bytes(), reply.as_bytes(), hash);
+        self.request(PACK_SUBJECT.as_bytes(), reply.as_bytes(), hash);
 
         let clusters = self.server.core().links.nearest_clusters();
         self.sync.rounds += 1;
         if let Some(cluster) = clusters.get(self.sync.rounds % clusters.len().max(1)) {
-            self.send(pack_subject_of(cluster).as_bytes(), reply.as_bytes(), hash);
+            self.request(pack_subject_of(cluster).as_bytes(), reply.as_bytes(), hash);
         }
     }
 
@@ -101,7 +101,7 @@ impl AccountLoader {
         let reply = self.sync_inbox.clone();
         for name in names {
             let subject = format!("$SYS.REQ.ACCOUNT.{name}.CLAIMS.LOOKUP");
-            self.send(subject.as_bytes(), reply.as_bytes(), b"");
+            self.request(subject.as_bytes(), reply.as_bytes(), b"");
         }
     }
 

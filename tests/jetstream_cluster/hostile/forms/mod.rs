@@ -53,8 +53,9 @@ fn show_other_subjects(servers: &mut Servers, victim: &mut Client) {
         for (way, entry) in ways() {
             let body = &format!("{way:?} to {to} via {entry}");
             way.send(servers, Attempt { entry, to, shown, body });
-            // A stream refuses the headers that another stream's schedule or source has added.
-            if !matches!(way, Way::Schedule | Way::Source) {
+            // A stream refuses the headers that another stream's schedule or source has added, and
+            // it stores no answers.
+            if !matches!(way, Way::Schedule | Way::Source | Way::DirectGet | Way::Pull) {
                 let stored = stored_as(victim, "IN", body);
                 servers.expect(stored == to, format!("{body}: stored as {stored}"));
             }

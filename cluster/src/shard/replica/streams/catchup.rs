@@ -474,7 +474,7 @@ impl StreamReplica {
 
             let error = stored.as_ref().err().map(ToString::to_string).unwrap_or_default();
             if !reply.is_empty() {
-                cx.out.send(system, self.id.client(), Outgoing::plain(&reply, error.as_bytes()));
+                cx.out.send(system, self.id.client(), Outgoing::to_peer(&reply, error.as_bytes()));
             }
             is_over |= stored.is_err();
             // A message was lost or garbled on the way: the next request brings it.

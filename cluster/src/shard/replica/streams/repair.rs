@@ -300,7 +300,11 @@ impl StreamReplica {
         };
         replies.push(Bytes::new());
         for reply in replies {
-            cx.out.send(&cx.settings.system_account, ClientId::API, Outgoing::plain(inbox, &reply));
+            cx.out.send(
+                &cx.settings.system_account,
+                ClientId::API,
+                Outgoing::to_peer(inbox, &reply),
+            );
         }
     }
 
@@ -404,7 +408,7 @@ impl StreamReplica {
         cx.out.send(
             &self.account,
             ClientId::API,
-            Outgoing::plain(subject.as_bytes(), json.as_bytes()),
+            Outgoing::to_peer(subject.as_bytes(), json.as_bytes()),
         );
         cx.out.send_system(&subject, json.as_bytes());
     }

@@ -8,6 +8,7 @@ use crate::core::internal::{Outgoing, Publisher};
 use crate::core::subscription::is_too_deep;
 use cluster::links::forwarding::Detours;
 use cluster::links::gateways::replies::routed_reply;
+use jetstream::admission::Cause;
 use jetstream::consumer::Unserved;
 use jetstream::intervention::Intervention;
 use jetstream::reserved::Sender;
@@ -70,7 +71,7 @@ impl Leaf {
         }
 
         let mut publisher = Publisher::new(self.link_state.server.core().clone());
-        let from = Origin { kind: Kind::JetStream, ..Origin::client(0, true) };
+        let from = Origin::internal(Kind::JetStream, 0, Cause::Answer);
         for (pull, inbox) in pulls {
             Unserved::interrupted_pull(pull).forward(Duration::ZERO, |it| {
                 if let Some(inbox) = &inbox {

@@ -1,0 +1,151 @@
+//! Applies the [admission table](jetstream::admission) to messages, and carries its facts over links.
+//!
+//! A link has no field for those facts, so they travel as marks at the end of the message's queue
+//! groups. A mark only lowers a message's rights, so any peer may set one. A mark is a name that
+//! occurs twice. A real group is named only once, so no subscriber can cause a mark.
+
+use super::acknowledgements::imports_service;
+use super::{Kind, Message, Origin};
+use crate::core::account::{Account, ServiceImport};
+use crate::core::auth::read_permissions::{Refusal, check_imported};
+use ::sublist::subject::is_subset_match;
+use cluster::links::leafnodes::rules::without_route;
+use jetstream::admission::{Cause, Receiver, is_inbox};
+use jetstream::intervention::Intervention;
+use jetstream::reserved::Sender;
+use smallvec::SmallVec;
+
+/// Marks a message whose cause is [`Cause::Answer`].
+const ANSWER_MARK: [&[u8]; 2] = [b"$ANSWER", b"$ANSWER"];
+/// Marks a message whose cause is [`Cause::Copy`]. Behind a leafnode connection, an import or a mapping
+/// may turn the message's subject into that of a command.
+const COPY_MARK: [&[u8]; 2] = [b"$COPY", b"$COPY"];
+/// Marks a delivery that [shows a forbidden subject](Origin::shows_forbidden). It comes last.
+const FORBIDDEN_MARK: [&[u8]; 2] = [b"$FORBIDDEN", b"$FORBIDDEN"];
+
+impl Origin<'_> {
+    /// The origin of a message from another server. `queues` are the queue groups that the server
+    /// has chosen, followed by its marks.
+    #[inline]
+    pub fn link<'a>(kind: Kind, id: u64, mut queues: &'a [&'a [u8]]) -> Origin<'a> {
+        let mut take = |mark: [&'static [u8]; 2]| {
+            let unmarked = queues.strip_suffix(&mark);
+            queues = unmarked.unwrap_or(queues);
+            unmarked.is_some()
+        };
+        let shows_forbidden = take(FORBIDDEN_MARK);
+        let cause = if take(ANSWER_MARK) {
+            Cause::Answer
+        } else if take(COPY_MARK) {
+            Cause::Copy
+        } else if kind == Kind::Leaf {
+            Cause::Publish
+        } else {
+            Cause::Relayed
+        };
+        Origin { kind, cause, queues, shows_forbidden, ..Origin::client(id, true) }
+    }
+
+    /// Returns `queues` followed by the marks of the message, or `None` if it needs no mark.
+    #[inline]
+    pub(crate) fn marked<'a>(
+        &self,
+        message: &Message<'_>,
+        queues: &[&'a [u8]],
+    ) -> Option<SmallVec<[&'a [u8]; 4]>> {
+        let cause_mark = match self.cause {
+            // Streams accept answers on inboxes, so most answers need no mark.
+            Cause::Answer if is_inbox(without_route(message.routed_by())) => None,
+            Cause::Answer => Some(ANSWER_MARK),
+            Cause::Copy => Some(COPY_MARK),
+            // A delivery is recognised by its form. For the others, the subject has been checked.
+            Cause::Delivery
+            | Cause::Publish
+            | Cause::Event
+            | Cause::Request
+            | Cause::Peer
+            | Cause::Relayed => None,
+        };
+        let shows_forbidden = self.shows_forbidden && message.shown.is_some();
+        if cause_mark.is_none() && !shows_forbidden {
+            return None;
+        }
+
+        let mut marked = SmallVec::from_slice(queues);
+        marked.extend(cause_mark.into_iter().flatten());
+        if shows_forbidden {
+            marked.extend(FORBIDDEN_MARK);
+        }
+        Some(marked)
+    }
+}
+
+/// Returns whether `receiver` accepts the message. Records a refusal in `account`.
+#[inline]
+pub(crate) fn is_admitted(
+    receiver: Receiver,
+    account: &Account,
+    origin: &Origin<'_>,
+    message: &Message<'_>,
+) -> bool {
+    let subject = message.routed_by();
+    // Whatever its cause, a message in the form of a delivery has a subject that nothing has checked.
+    let is_admitted = receiver.admits(origin.cause, origin.via, subject)
+        && (receiver.reads_shown_subject() || !message.is_delivery());
+    if !is_admitted {
+        let is_stream = receiver == Receiver::Stream;
+        let reason =
+            if is_stream { Intervention::UnstoredAnswer } else { Intervention::NotARequest };
+        account.intervene(reason, subject);
+    }
+    is_admitted
+}
+
+/// Returns whether the server may send the message in `account`, or let it enter by an import. The
+/// receiver may be on a server that cannot tell why the message was sent.
+#[inline]
+pub(crate) fn may_enter(account: &Account, origin: &Origin<'_>, message: &Message<'_>) -> bool {
+    Receiver::of_subject(message.routed_by())
+        .is_none_or(|receiver| is_admitted(receiver, account, origin, message))
+}
+
+/// Returns whether the sender of a request is known to have the right to publish to its reply subject.
+pub(super) fn may_publish_reply(origin: &Origin<'_>, reply: &[u8]) -> bool {
+    if is_inbox(reply) {
+        // The right makes no difference there, and the check takes a lock.
+        return false;
+    }
+    match origin.client {
+        Some(client) if origin.kind == Kind::Client => {
+            client.permissions().is_none_or(|permissions| permissions.may_publish(reply))
+        }
+        // The requester behind a link is unknown. But only a server can choose a reserved reply
+        // subject, such as that of flow control.
+        _ => !Sender::Client.may_use_reply(reply),
+    }
+}
+
+/// Checks a request that `import` carries to `subject`: a consumer may publish dead letters only where
+/// the requester could publish too.
+pub(super) fn check_dead_letters(
+    import: &ServiceImport,
+    importer: &Account,
+    origin: &Origin<'_>,
+    subject: &[u8],
+    message: &Message<'_>,
+) -> Result<(), Refusal> {
+    // The request stays in its account, and was checked under the same subject.
+    if import.automatic {
+        return Ok(());
+    }
+    let may_publish = |to: &[u8]| {
+        // An account that may update the exporter's streams could have them republish anywhere.
+        let account_may = importer.id == import.exporter.id
+            || is_subset_match(b"$JS.API.STREAM.UPDATE.*", &import.to)
+            || imports_service(importer, &import.exporter, to);
+        let permissions = origin.client.and_then(|client| client.permissions());
+        account_may && permissions.is_none_or(|permissions| permissions.may_publish(to))
+    };
+    let body = message.payload_crlf.get(message.header_len..message.len()).unwrap_or_default();
+    check_imported(subject, body, may_publish)
+}
