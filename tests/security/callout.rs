@@ -606,3 +606,13 @@ mod with_operators {
 mod refusals;
 mod tenants;
 mod users;
+
+#[test]
+fn a_client_cannot_pass_the_service_by_sending_no_connect() {
+    let issuer = KeyPair::new_account().public_key();
+    let callout = format!("auth_callout {{ issuer: {issuer}, auth_users: [ auth ] }}");
+    let server = Server::start(&format!("authorization {{ {callout} }}"));
+    let mut wire = server.connect();
+    wire.send("SUB > 1\r\nPING\r\n");
+    refused_by(&mut wire);
+}

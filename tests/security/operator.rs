@@ -829,3 +829,18 @@ mod refused_claims;
 mod sources;
 mod starts;
 mod user_validation;
+
+#[test]
+fn a_user_cannot_appear_under_the_key_of_another() {
+    let realm = Realm::new();
+    let tenant = Tenant::new("A");
+    let server = realm.server(&[&tenant]);
+    let user = tenant.user_with(|claims| claims.user.bearer_token = true);
+    for field in ["nkey", "user"] {
+        let members = format!(r#""jwt":"{}","{field}":"{}""#, user.jwt, tenant.user().id());
+        let mut wire = crate::accepted(&server, &members);
+        wire.send("SUB reply 1\r\nPUB $SYS.REQ.USER.INFO reply 0\r\n\r\n");
+        let info: serde_json::Value = serde_json::from_slice(&wire.message().1).expect("JSON");
+        assert_eq!(info["data"]["user"], user.id(), "{field}: {info}");
+    }
+}

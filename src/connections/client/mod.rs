@@ -167,7 +167,7 @@ impl Client {
                 max_control_line: settings.max_control_line,
                 max_payload: effective_limit(settings.max_payload, account.limits().max_payload),
                 headers: false,
-                auth_pending: authenticator.required_for(shared.kind),
+                auth_pending: authenticator.needs_login(shared.kind),
                 announce: true,
             },
             max_subscriptions: effective_limit(

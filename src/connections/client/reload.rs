@@ -33,7 +33,7 @@ impl Client {
 
         let authenticator = server.authenticator();
         if !self.login.has_begun() {
-            self.limits.auth_pending = authenticator.required_for(self.shared.kind);
+            self.limits.auth_pending = authenticator.needs_login(self.shared.kind);
             if self.limits.auth_pending && self.opening.is_none() {
                 io.arm(TIMER_AUTH, settings.auth_timeout_of(self.shared.kind));
             }

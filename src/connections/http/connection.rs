@@ -5,9 +5,10 @@
 //! a paused connection that has input left, so the last byte of a request stays in the input
 //! meanwhile.
 
-use super::request::{Action, Credentials, Failure, Head};
+use super::request::{Action, Credentials, Failure, Head, is_trusted_host};
 use super::responder::{Awaited, Encoder, Responder};
 use crate::base::closed::ClosedState;
+use crate::base::config::options::auth::ConnectionType;
 use crate::base::http::body::Body;
 use crate::base::jwt::decode_user;
 use crate::connections::client::{Client, LoginState, SubscribeError, TIMER_AUTH, TIMER_PING};
@@ -238,10 +239,25 @@ impl Connection {
 
         // Without this, any web page could publish through the browser of somebody who reaches the
         // port.
+        let options = server.options();
+        let gateway = &options.http_gateway;
         if let Some(origin) = &head.origin
-            && !server.options().http_gateway.allowed_origins.contains(&origin.to_lowercase())
+            && !gateway.allowed_origins.contains(&origin.to_lowercase())
         {
             return Err(Failure::new(403, "origin not allowed"));
+        }
+        // A page that points its own name at this server (DNS rebinding) sends no origin with a GET.
+        // It has no valid credentials, and no certificate of this server has its name.
+        let has_login = head.credentials != Credentials::default()
+            && server.authenticator().needs_login(ConnectionType::Http);
+        if !has_login
+            && gateway.tls.is_none()
+            && !is_trusted_host(&head.host, &gateway.allowed_origins)
+        {
+            return Err(Failure::new(
+                403,
+                "host not allowed: log in, or list it in allowed_origins",
+            ));
         }
         // Browsers send no credentials with a preflight request, so it must not hold memory or a
         // connection.

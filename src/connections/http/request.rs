@@ -5,17 +5,21 @@
 //! command.
 
 use crate::base::config::text::parse_duration;
+use crate::base::config::url::split_host_port;
 use crate::base::http::body::{Body, BodyError};
 use crate::base::http::head::Headers;
 use crate::base::http::query::{Query, percent_decode};
 use ::sublist::subject::{is_valid_publish_subject, is_valid_subject};
 use data_encoding::BASE64;
 use jetstream::headers::{EXPECTED_LAST_SUBJECT_SEQUENCE, KV_OPERATION};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// The longest head; it has room for a large token.
 pub const MAX_HEAD_BYTES: usize = 48 * 1024;
 const MAX_HEADERS: usize = 100;
+/// Top-level domains that cannot be registered. Kubernetes uses `.svc` and `.local`.
+const PRIVATE_DOMAINS: [&str; 4] = [".localhost", ".local", ".internal", ".svc"];
 /// The longest subject. Two subjects fit into a control line of the default length.
 const MAX_SUBJECT_BYTES: usize = 1024;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -91,12 +95,30 @@ pub struct Credentials {
     pub token: String,
 }
 
+/// Returns whether nobody outside the operator's network can point the name in a `Host` header at
+/// this server, or the operator has listed the name in `allowed_origins`.
+pub fn is_trusted_host(host: &str, allowed_origins: &[String]) -> bool {
+    fn name_of(address: &str) -> &str {
+        let name = split_host_port(address).map_or(address, |(name, _)| name);
+        name.trim_matches(['[', ']'])
+    }
+
+    let name = name_of(host);
+    let mut listed = allowed_origins.iter().filter_map(|origin| origin.split_once("://"));
+    !name.contains('.')
+        || name.parse::<IpAddr>().is_ok()
+        || PRIVATE_DOMAINS.iter().any(|domain| name.ends_with(domain))
+        || listed.any(|(_, address)| name_of(address) == name)
+}
+
 /// The head of a request.
 pub struct Head {
     /// The requested action.
     pub action: Action,
     /// The requester's credentials.
     pub credentials: Credentials,
+    /// The `Host` header, or empty.
+    pub host: String,
     /// The origin of the web page that sent the request.
     pub origin: Option<String>,
     /// The header block of the message; empty for none.
@@ -188,6 +210,7 @@ impl Head {
         Ok(Head {
             action,
             credentials: credentials(field("Authorization")?, query.get("access_token"))?,
+            host: field("Host")?.unwrap_or_default().to_lowercase(),
             origin: field("Origin")?.map(str::to_owned),
             header,
             timeout,

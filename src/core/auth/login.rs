@@ -14,6 +14,7 @@ use super::{Attempt, Decision, Denial, User, who};
 use crate::base::closed::ClosedState;
 use crate::base::config::secret::Secret;
 use crate::base::config::text::{quote, quote_list};
+use crate::base::nkey::{self, KeyType};
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::auth::callout::Presented;
 use crate::core::auth::callout::{CalloutRequest, CalloutTarget, Outcome};
@@ -392,10 +393,17 @@ impl Login {
         }
     }
 
-    /// The user that the connection claims to be.
+    /// The user that the connection claims to be. A JWT user cannot claim another user's key.
     pub fn presents_as(&self, user: Option<&Arc<User>>) -> String {
         let o = &self.options;
-        if !o.nkey.is_empty() {
+        // MQTT clients must send some user name beside their JWT, and monitoring shows that name.
+        let claims_key = !o.nkey.is_empty() || nkey::is_public(KeyType::User, &o.user);
+        if let Some(user) = user
+            && !o.jwt.is_empty()
+            && claims_key
+        {
+            user.name.clone()
+        } else if !o.nkey.is_empty() {
             o.nkey.clone()
         } else if !o.user.is_empty() {
             o.user.clone()

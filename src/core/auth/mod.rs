@@ -438,6 +438,12 @@ impl Authenticator {
         self.required() || self.listener_auth(kind).overrides
     }
 
+    /// Whether a client of that kind may do nothing before its login is decided. An auth callout
+    /// decides also where no user is configured.
+    pub fn needs_login(&self, kind: ConnectionType) -> bool {
+        self.required_for(kind) || self.callout.is_some()
+    }
+
     fn listener_auth(&self, kind: ConnectionType) -> &ListenerAuth {
         match kind {
             ConnectionType::Websocket => &self.websocket,

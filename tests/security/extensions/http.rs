@@ -361,3 +361,24 @@ fn the_limit_of_connections_holds_and_mistakes_are_found() {
     assert_invalid("http_gateway { port: 4222, no_tls: true }", "port 4222 is that for clients");
     assert_invalid(&GATEWAY.replace("https://app.example", "*"), "is not scheme://host");
 }
+
+#[test]
+fn a_request_without_a_login_must_name_a_host_that_no_web_page_can_have() {
+    let open = Server::start(GATEWAY);
+    let (closed, _store) = start();
+    let status = |server: &Server, host: &str, fields: &str| {
+        let mut wire = connect(server);
+        wire.send(request("POST /pub/a", fields, "").replace("Host: h", &format!("Host: {host}")));
+        response(&mut wire).0
+    };
+    for host in
+        ["127.0.0.1:1", "[::1]:1", "LOCALHOST", "nats:1", "nats.default.svc", "app.example:1"]
+    {
+        assert_eq!(status(&open, host, ""), 204, "{host}");
+    }
+    for host in ["attacker.example", "localhost.attacker.example:1", "attacker."] {
+        assert_eq!(status(&open, host, ""), 403, "{host}");
+        assert_eq!(status(&open, host, &basic("anybody")), 403, "{host}");
+        assert_eq!(status(&closed, host, &basic("admin")), 204, "{host}");
+    }
+}
