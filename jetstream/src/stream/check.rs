@@ -1,6 +1,7 @@
 //! The checks a message passes before it is stored, in the Go server's order.
 
 use super::Stream;
+use super::context::MIN_MESSAGE_ID_BYTES;
 use super::counter::Counter;
 use super::decimal::Decimal;
 use super::message::{Inbound, Origin};
@@ -243,7 +244,9 @@ impl Stream {
         }
         let storage = self.config.storage;
         let used = self.context.overhead.message_ids(storage).total();
-        if self.config.duplicate_window > 0 && !self.context.allows_overhead(storage, used) {
+        if self.config.duplicate_window > 0
+            && !self.context.allows_overhead(storage, used, MIN_MESSAGE_ID_BYTES)
+        {
             let reason = "too many message ids in duplicate windows";
             return Err(ErrorKind::AccountResourcesExceeded.because(reason).into());
         }

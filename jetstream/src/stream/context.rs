@@ -12,8 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Each kind of [`Overhead`] may reach this, however little the account may store.
-const MIN_OVERHEAD_BYTES: u64 = 16 << 20;
+/// Open atomic batches may take this many bytes, however little the account may store.
+pub(super) const MIN_STAGED_BYTES: u64 = 16 << 20;
+/// Message ids may take this many bytes, however little the account may store. Ids outlive their
+/// messages, so their number depends on the publish rate and not on the storage limit.
+pub(super) const MIN_MESSAGE_ID_BYTES: u64 = 256 << 20;
 
 /// The resource limits of the account and the server. Answers may be slightly stale.
 pub trait Resources: Send + Sync {
@@ -213,10 +216,10 @@ pub struct StreamContext {
 }
 
 impl StreamContext {
-    /// Whether the account may hold that much of one kind of [`Overhead`].
-    pub(super) fn allows_overhead(&self, storage: StorageType, bytes: u64) -> bool {
-        bytes <= MIN_OVERHEAD_BYTES
-            || self.resources.account_limit(storage).is_none_or(|limit| bytes <= limit)
+    /// Whether the account may hold `bytes` of one kind of [`Overhead`]. The limit is the account's
+    /// storage limit, but at least `floor`.
+    pub(super) fn allows_overhead(&self, storage: StorageType, bytes: u64, floor: u64) -> bool {
+        bytes <= floor || self.resources.account_limit(storage).is_none_or(|limit| bytes <= limit)
     }
 }
 

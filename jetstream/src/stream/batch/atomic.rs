@@ -20,7 +20,7 @@ use crate::store::{DiscardNewCheck, NewMessage, Store};
 use crate::stream::Stream;
 use crate::stream::apply::StorePosition;
 use crate::stream::check::{Proposal, Refusal, without_request_info};
-use crate::stream::context::{BatchPermit, MemoryStaging, StagingArea};
+use crate::stream::context::{BatchPermit, MIN_STAGED_BYTES, MemoryStaging, StagingArea};
 use crate::stream::message::{Inbound, Outbound, Published};
 use crate::stream::publish_headers::{PublishHeaders, given, number};
 use crate::stream::sourcing::names::short_hash_of_bytes;
@@ -392,7 +392,8 @@ impl Stream {
         batch.charge.set_rounded(batch.store.fast_state().bytes);
         let storage = self.config.storage;
         let used = self.context.overhead.staged(storage).total();
-        if used > MAX_STAGED_BYTES || !self.context.allows_overhead(storage, used) {
+        if used > MAX_STAGED_BYTES || !self.context.allows_overhead(storage, used, MIN_STAGED_BYTES)
+        {
             self.abandon(id, Abandoned::Large, now);
             let reason = "too many bytes in open atomic batches";
             return Err(ErrorKind::AccountResourcesExceeded.because(reason));

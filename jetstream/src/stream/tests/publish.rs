@@ -1,7 +1,7 @@
 use super::*;
 use crate::api::error::ErrorKind;
 use crate::config::{RePublish, SubjectTransformConfig};
-use crate::stream::context::Resources;
+use crate::stream::context::{MIN_MESSAGE_ID_BYTES, Resources};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -108,6 +108,46 @@ fn repeated_id_is_answered_with_the_first_sequence_until_the_window_closes() {
     bench.wait(seconds(1));
     assert_eq!(bench.stream.message_ids(), 0);
     assert_eq!(bench.ack("foo", &[(ID, "a")], ""), r#"{"stream":"S","seq":2}"#);
+}
+
+/// An account with 20 MB of storage got error 10002 after 164,000 ids.
+#[test]
+fn message_ids_may_exceed_a_small_storage_limit_but_are_bounded() {
+    struct SmallAccount;
+    impl Resources for SmallAccount {
+        fn server_exhausted(&self, _: StorageType) -> bool {
+            false
+        }
+
+        fn account_allows(&self, _: StorageType, _: i64, _: u64) -> Result<(), ApiError> {
+            Ok(())
+        }
+
+        fn account_limit(&self, _: StorageType) -> Option<u64> {
+            Some(20 << 20)
+        }
+    }
+
+    let context = StreamContext { resources: Arc::new(SmallAccount), ..StreamContext::default() };
+    let meter = context.overhead.message_ids(StorageType::Memory).clone();
+    let hourly =
+        StreamConfig { duplicate_window: 3_600_000_000_000, max_msgs: 1, ..config(&["foo"]) };
+    let mut bench = Bench::with(hourly, context);
+    for number in 0..200_000 {
+        bench.put_with("foo", &[(ID, &number.to_string())], "");
+    }
+
+    // The account's other streams take exactly the rest, so this stream's ids must be counted.
+    assert!(meter.total() > 20 << 20);
+    let _other_streams = meter.charge(MIN_MESSAGE_ID_BYTES + 1 - meter.total());
+    assert_eq!(bench.code("foo", &[(ID, "new")]), 10002);
+    assert_eq!(bench.ack("foo", &[(ID, "0")], ""), r#"{"stream":"S","seq":1,"duplicate": true}"#);
+    bench.put("foo");
+
+    // One tick clears away enough expired ids.
+    bench.now = bench.now.saturating_add(seconds(3_600));
+    bench.stream.tick(bench.now);
+    bench.put_with("foo", &[(ID, "new")], "");
 }
 
 #[test]
