@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// The number of the meta shard.
 pub(super) const META_SHARD: usize = 0;
@@ -57,6 +57,8 @@ pub struct Shared {
     pub(super) stalling: Total,
     /// The shards that have carried out the assignments which they got at the start.
     pub(super) started: Total,
+    /// The free bytes of the disk at the meta shard's last check; the maximum if unknown.
+    pub(super) free_disk_bytes: AtomicU64,
     pub(super) write_budget: Arc<WriteBudget>,
     pub(super) forwarded: Forwarded,
     /// By shard and peer: how many more of the groups that both servers are in this one leads.
@@ -110,6 +112,7 @@ impl Shared {
             unwritable: total(),
             stalling: total(),
             started: total(),
+            free_disk_bytes: AtomicU64::new(u64::MAX),
             write_budget: Arc::default(),
             forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),

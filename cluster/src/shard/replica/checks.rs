@@ -204,6 +204,8 @@ impl Replicas {
             let turn = cx.work.checks.sweeps.wrapping_add(id.get());
             if turn.is_multiple_of(period.max(1)) {
                 self.compact_if_worthwhile(id, cx);
+            } else if let Some(replica) = self.streams.get_mut(&id) {
+                replica.compact_if_crowding(cx);
             }
             if turn.is_multiple_of(SWEEPS_PER_CONSUMER_CHECK)
                 && self.stream(id).is_some_and(|it| it.is_behind(Time::ZERO, BEHIND_FOR, cx))

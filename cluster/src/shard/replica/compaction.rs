@@ -8,7 +8,15 @@
 
 use crate::raft::Time;
 use crate::raft::types::Index;
+use crate::shard::ClusterContext;
 use bytes::Bytes;
+use std::sync::atomic::Ordering;
+
+/// A stream's log may take this fraction of the free disk space. Any number of logs then leave some
+/// space free.
+const FREE_SPACE_SHARES: u64 = 8;
+/// Lack of space causes no snapshot of a shorter log, because each snapshot syncs the store.
+const MIN_STREAM_BYTES: usize = 1 << 20;
 
 /// When snapshots replace logs.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +53,12 @@ impl Compaction {
         let max_bytes = if in_memory { self.stream_bytes / 4 } else { self.stream_bytes };
         bytes >= max_bytes || entries.is_some_and(|entries| entries >= self.stream_entries)
     }
+}
+
+/// Whether a stream's log of so many bytes takes too much of the free disk space.
+pub(super) fn crowds_disk(bytes: usize, cx: &ClusterContext<'_>) -> bool {
+    let free = cx.shards.shared().free_disk_bytes.load(Ordering::Relaxed);
+    bytes >= MIN_STREAM_BYTES && bytes as u64 >= free / FREE_SPACE_SHARES
 }
 
 /// The snapshot of a stream that waits for the sync of its store, with its last entry.

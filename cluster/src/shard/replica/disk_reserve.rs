@@ -6,6 +6,9 @@
 //! refuses messages that it could commit only with the help of such servers ([`FullServers`]),
 //! which leaves the freed space to elections, acknowledgements and removals.
 //!
+//! The same check tells the RAFT logs and the journal how much space is free. Both shrink with the
+//! free space, so that they do not fill a disk that has room for the messages.
+//!
 //! Invariant: the file is allocated only while the disk has room besides it.
 
 use crate::raft::Time;
@@ -15,6 +18,7 @@ use jetstream::disk::{Disk, OpenMode, SharedDisk, remove_file_if_exists};
 use jetstream::shard::{ClientId, Outgoing};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 
 /// A full server publishes its peer id here, four times a second. Go servers do not subscribe.
 pub(crate) const FULL_SUBJECT: &str = "$JSC.FULL";
@@ -45,7 +49,13 @@ impl DiskReserve {
     /// Tells the engine whether the disk is full, and the other servers while it is. Returns
     /// whether it is.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) -> bool {
-        let is_full = self.check();
+        let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
+        cx.shards.shared().free_disk_bytes.store(free, Ordering::Relaxed);
+        if let Some(journal) = self.disk.journal() {
+            journal.fit_to_free_space(free);
+        }
+
+        let is_full = self.check(free);
         cx.engine_context().set_disk_full(is_full);
         if is_full {
             let message = Outgoing::to_peer(FULL_SUBJECT.as_bytes(), &cx.own.0);
@@ -55,13 +65,13 @@ impl DiskReserve {
     }
 
     /// Allocates or releases the file as the free space demands. Returns whether the disk is full.
-    fn check(&mut self) -> bool {
+    fn check(&mut self, free: u64) -> bool {
         if self.bytes == 0 {
             return false;
         }
         // The gap between the thresholds keeps a small removal from ending the state.
         let needed = if self.is_allocated { self.bytes / 4 } else { self.bytes / 2 * 3 };
-        let is_full = self.disk.free_bytes(&self.dir).is_some_and(|free| free < needed);
+        let is_full = free < needed;
         if is_full && self.is_allocated {
             self.release();
         } else if !is_full && !self.is_allocated {

@@ -5,7 +5,9 @@ use super::test_cluster::TestCluster;
 use crate::shard::Settings;
 use jetstream::problem::Kind;
 use jetstream::shard::Inspection;
+use jetstream::util::random::Random;
 use serde_json::json;
+use std::time::Duration;
 
 const STORE_FAILED: u64 = 10077;
 
@@ -198,4 +200,51 @@ fn new_streams_avoid_a_server_that_cannot_write() {
             assert_ne!(cluster.leading(name), 1, "{fault}");
         }
     }
+}
+
+/// Three servers whose disks have so many bytes, with a reserve as the real server chooses it.
+fn with_small_disks(bytes: u64) -> TestCluster {
+    let settings = Settings { disk_reserve_bytes: bytes / 16, ..Settings::default() };
+    let mut cluster = TestCluster::with(3, settings, 0);
+    for server in 0..3 {
+        cluster.disk(server).set_reports_room(true);
+        cluster.disk(server).set_capacity(Some(bytes));
+    }
+    cluster.restart_all(false);
+    cluster
+}
+
+/// Publishes incompressible messages of 16 KiB at 4 MiB a second. Asserts that all are stored.
+fn publish_mebibytes(cluster: &mut TestCluster, subject: &str, mebibytes: usize) {
+    let mut random = Random::new(1);
+    let acks = cluster.subscribe(0, "ack");
+    for number in 0..mebibytes * 64 {
+        let payload: Vec<u8> = (0..2_048).flat_map(|_| random.next().to_le_bytes()).collect();
+        cluster.publish_bytes(0, subject, "ack", payload.into());
+        cluster.run_for(Duration::from_millis(4));
+        let codes: Vec<u64> = cluster.take_json(acks).iter().map(error_code).collect();
+        assert_eq!(codes, [0], "message {number}\n{}", cluster.log());
+    }
+    cluster.unsubscribe(acks);
+}
+
+/// The RAFT log grew to 32 MiB and the journal to 64 MiB, so publishes failed for over a minute.
+#[test]
+#[ignore = "long"]
+fn a_stream_that_fits_a_small_disk_takes_messages_without_a_pause() {
+    let mut cluster = with_small_disks(40 << 20);
+    cluster.add_stream(json!({ "max_bytes": 20 << 20 }));
+    publish_mebibytes(&mut cluster, "s.a", 45);
+}
+
+#[test]
+fn the_log_of_an_idle_stream_is_compacted_when_the_disk_fills() {
+    let mut cluster = with_small_disks(256 << 20);
+    cluster.add_stream(json!({}));
+    publish_mebibytes(&mut cluster, "s.a", 6);
+    assert!(cluster.log_bytes(0) > 6 << 20);
+    leave_free(&cluster, 0, 20 << 20);
+    cluster.seconds(3);
+    assert!(cluster.log_bytes(0) < 1 << 20);
+    assert!(cluster.log_bytes(1) > 6 << 20);
 }

@@ -58,6 +58,11 @@ const REFILL_SHARES: u64 = 64;
 /// The length of a segment, and the number of live paths, from which on a checkpoint is urgent.
 const CHECKPOINT_BYTES: u64 = 32 << 20;
 const CHECKPOINT_PATHS: usize = 50_000;
+/// With little free disk space, a checkpoint is urgent at this fraction of the free space. A segment
+/// takes twice its length, and can grow by [`MAX_CHECKPOINT_LAG`].
+const FREE_SPACE_SHARES: u64 = 16;
+/// The lower limit of that length, and the number of bytes between two checks of the free space.
+const MIN_CHECKPOINT_BYTES: u64 = 512 << 10;
 /// If checkpoints fall behind by this factor, jobs sync their own files.
 const MAX_CHECKPOINT_LAG: u64 = 2;
 /// The most files and directories that a checkpoint syncs one after the other, which leaves the
@@ -107,6 +112,8 @@ pub struct Journal {
     /// A [`CheckpointNeed`].
     need: AtomicU8,
     is_checkpoint_claimed: AtomicBool,
+    /// [`CHECKPOINT_BYTES`], or less after [`Journal::fit_to_free_space`].
+    checkpoint_bytes: AtomicU64,
     /// The bytes of refills that no completed checkpoint has covered.
     refill_bytes: AtomicU64,
     /// See [`Replayed::unrestored`]. Unset if there is nothing.
@@ -136,6 +143,7 @@ impl Journal {
             is_open: false.into(),
             need: (CheckpointNeed::None as u8).into(),
             is_checkpoint_claimed: false.into(),
+            checkpoint_bytes: AtomicU64::new(CHECKPOINT_BYTES),
             refill_bytes: AtomicU64::new(0),
             unrestored: OnceLock::new(),
         }
@@ -321,6 +329,16 @@ impl Journal {
         MAX_JOURNALED_REFILL_BYTES.saturating_sub(used) / REFILL_SHARES
     }
 
+    /// Limits the journal to a part of the disk's free bytes, so that the journal does not take the
+    /// space of messages. Does not wait.
+    pub fn fit_to_free_space(&self, free: u64) {
+        let bytes = (free / FREE_SPACE_SHARES).clamp(MIN_CHECKPOINT_BYTES, CHECKPOINT_BYTES);
+        self.checkpoint_bytes.store(bytes, Ordering::Relaxed);
+        if self.writer.len() >= Some(bytes) {
+            self.raise_need(CheckpointNeed::Now);
+        }
+    }
+
     /// Whether the caller is the one to run the next checkpoint. Does not wait.
     pub(crate) fn claim_checkpoint(&self) -> bool {
         !self.is_checkpoint_claimed.swap(true, Ordering::Relaxed)
@@ -342,14 +360,23 @@ impl Journal {
             }
             return None;
         };
-        let lag = (len / CHECKPOINT_BYTES).max((self.live().len() / CHECKPOINT_PATHS) as u64);
+        let checkpoint_bytes = self.checkpoint_bytes.load(Ordering::Relaxed);
+        let lag = (len / checkpoint_bytes).max((self.live().len() / CHECKPOINT_PATHS) as u64);
         self.raise_need(if lag > 0 { CheckpointNeed::Now } else { CheckpointNeed::Later });
         (lag < MAX_CHECKPOINT_LAG).then(|| Commit::new(self, epoch))
     }
 
     /// Makes records durable. The caller shares the epoch's lock.
     fn write(&self, records: &[u8]) -> bool {
+        let steps = || self.writer.len().map(|len| len / MIN_CHECKPOINT_BYTES);
+        let before = steps();
         let is_durable = self.writer.commit(records);
+        if steps() != before
+            && let Some(free) = self.disk.free_bytes(&self.root)
+        {
+            self.fit_to_free_space(free);
+        }
+
         // A checkpoint also frees the journal's room on a full disk.
         self.raise_need(if is_durable { CheckpointNeed::Later } else { CheckpointNeed::Now });
         is_durable

@@ -452,6 +452,24 @@ fn jobs_sync_their_own_files_while_checkpoints_are_far_behind() {
     assert!(store.journal().begin().is_some());
 }
 
+/// The journal took 64 MiB before its first checkpoint, however small the disk was.
+#[test]
+fn a_checkpoint_is_urgent_long_before_the_journal_fills_a_small_disk() {
+    const FREE: u64 = 16 << 20;
+    let (store, block) = Store::with_old_files();
+    store.sim.set_reports_room(true);
+    let before = store.sim.used();
+    store.sim.set_capacity(Some(before + FREE));
+    while store.journal().checkpoint_need().0 != CheckpointNeed::Now {
+        let bytes = vec![1; MAX_JOB_BYTES as usize / 2];
+        let jobs = [(); 2].map(|()| store.append(&block, &bytes).expect("written"));
+        DiskJob::run_together(&jobs.each_ref());
+        jobs.iter().try_for_each(run).expect("synced");
+    }
+    let taken = store.sim.used() - before;
+    assert!(taken < FREE / 4, "{taken} bytes");
+}
+
 /// An open file was known by its first name, so replay undid its truncation.
 #[test]
 fn an_open_file_is_guarded_under_its_new_name() {

@@ -16,7 +16,7 @@ pub(crate) mod repair;
 mod unserved;
 
 use super::checks;
-use super::compaction::PendingSnapshot;
+use super::compaction::{PendingSnapshot, crowds_disk};
 use super::digests::ReplicaDigest;
 use super::propose::propose_all;
 use crate::entries::stream::{StreamOp, encode_all};
@@ -619,6 +619,19 @@ impl StreamReplica {
         let in_memory = stream.is_some_and(|stream| stream.config().storage == StorageType::Memory);
         let entries = cx.groups.compactable(self.id).map(|(_, entries)| entries);
         if cx.settings.compaction.is_stream_log_long(entries, self.progress.bytes, in_memory) {
+            self.compact(cx);
+        } else {
+            self.compact_if_crowding(cx);
+        }
+    }
+
+    /// Takes a snapshot if the log takes too much of the free disk space. Other streams can cause
+    /// that while this stream is idle.
+    pub(super) fn compact_if_crowding(&mut self, cx: &mut ClusterContext<'_>) {
+        let is_on_disk = |stream: &Stream| stream.config().storage == StorageType::File;
+        if crowds_disk(self.progress.bytes, cx)
+            && cx.engine.stream(self.stream).is_some_and(is_on_disk)
+        {
             self.compact(cx);
         }
     }
