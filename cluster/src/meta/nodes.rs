@@ -80,6 +80,8 @@ pub struct Node {
     pub room: Option<(Capacity, Usage)>,
     /// Whether it is online.
     pub online: bool,
+    /// When it last went offline, or announced that it leaves.
+    pub offline_since: Time,
     /// When it was heard of last.
     pub seen: Time,
     /// The server's JetStream domain.
@@ -129,6 +131,7 @@ impl Node {
             is_go: !statsz.raft_extensions,
             room: running.config.zip(running.stats),
             online: true,
+            offline_since: Time::ZERO,
             seen: now,
             started: statsz.start.map(DateTime::to_timestamp).unwrap_or_default(),
             clock_origin: server.time.map(|time| time.saturating_sub(now)),
@@ -412,6 +415,7 @@ impl Nodes {
                 node.foreign_at = known.foreign_at;
                 node.reports = known.reports.saturating_add(1);
                 node.has_left = known.has_left;
+                node.offline_since = known.offline_since;
                 node.online = !known.has_left;
                 node.discount_delay(known);
             } else if known.online
@@ -429,19 +433,20 @@ impl Nodes {
     ///
     /// # Errors
     /// The JSON is malformed.
-    pub fn on_shutdown_event(&mut self, event: &[u8]) -> Result<(), Malformed> {
+    pub fn on_shutdown_event(&mut self, event: &[u8], now: Time) -> Result<(), Malformed> {
         let server: Server =
             serde_json::from_slice(event).map_err(|error| Malformed(error.to_string()))?;
         if self.get(peer_id(&server.name)).is_some_and(|node| node.server_id == server.id) {
-            self.gone(&server.name);
+            self.gone(&server.name, now);
         }
         Ok(())
     }
 
     /// Marks a server as offline until it restarts.
-    pub fn gone(&mut self, server_name: &str) {
+    pub fn gone(&mut self, server_name: &str, now: Time) {
         if let Some(node) = self.nodes.get_mut(&peer_id(server_name)) {
             node.online = false;
+            node.offline_since = now;
             node.has_left = true;
         }
     }
@@ -462,9 +467,13 @@ impl Nodes {
             node.unreadable.retain(|_, at| now < *at + REPORTED_FOR);
         }
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
-            node.online = !node.has_left
+            let is_online = !node.has_left
                 && now.saturating_sub(node.seen) < SILENT
                 && is_reachable(*peer, node);
+            if node.online && !is_online {
+                node.offline_since = now;
+            }
+            node.online = is_online;
         }
     }
 }
@@ -508,7 +517,7 @@ mod tests {
         assert!(!nodes.is_online(peer));
         nodes.update(at(SILENT));
         assert!(nodes.is_online(peer));
-        nodes.on_shutdown_event(br#"{"name":"a","id":"I"}"#).expect("an event");
+        nodes.on_shutdown_event(br#"{"name":"a","id":"I"}"#, Time::ZERO).expect("an event");
         // A server in lame duck mode goes on publishing statistics.
         nodes.update(at(SILENT));
         assert!(!nodes.is_online(peer));
@@ -540,7 +549,7 @@ mod tests {
         nodes.remember("c");
         let [a, b, c] = ["a", "b", "c"].map(peer_id);
         assert_eq!(nodes.cluster_of("old", &[b]), "old");
-        nodes.gone("a");
+        nodes.gone("a", Time::ZERO);
         assert_eq!(nodes.cluster_of("old", &[c, a, b]), "new");
         assert_eq!(nodes.cluster_of("old", &[c]), "old");
         assert_eq!(nodes.cluster_of("", &[a]), "old");

@@ -421,7 +421,7 @@ mod tests {
         // A minority may be away.
         assert_eq!(servers.place(&three(4)).map(|all| all.len()), Ok(4));
         let offline = "no suitable peers for placement, peer offline".to_owned();
-        servers.nodes.gone("a");
+        servers.nodes.gone("a", crate::raft::Time::ZERO);
         assert_eq!(servers.place(&three(4)), Err(offline));
     }
 

@@ -30,6 +30,7 @@ use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
 use crate::shard::groups::partners::Suspicion;
 use crate::shard::meta::foreign_cluster;
+use crate::shard::meta::membership::{expects_servers, usable_servers};
 use crate::shard::meta::reconcile::Reconciler;
 use crate::shard::monitor::info::show_asset;
 use crate::shard::monitor::usage::Usage;
@@ -70,6 +71,8 @@ enum Awaited {
     Successor(Asset),
     /// This server, which the meta group has elected, has applied its log.
     MetaLead,
+    /// This meta leader has more usable servers than this number, or [expects](expects_servers) none.
+    Servers(usize),
     /// The stream that scales down has chosen the peers that stay.
     Peers(Asset),
     /// Other servers have sent the consumers for a backup of the stream.
@@ -227,6 +230,14 @@ fn consumer_to_reset(request: &Request<'_>) -> Option<Asset> {
     let (stream, consumer) =
         request.subject.strip_prefix("$JS.API.CONSUMER.RESET.")?.split_once('.')?;
     Some(asset(&request.account, stream, Some(consumer)))
+}
+
+/// Whether a server that joins or returns can remove the cause of a refusal.
+fn is_for_lack_of_servers(error: &ApiError) -> bool {
+    use ErrorKind::{ClusterNoPeers, ConsumerOffline, InsufficientResources, StreamOffline};
+    [ClusterNoPeers, InsufficientResources, StreamOffline, ConsumerOffline]
+        .into_iter()
+        .any(|kind| error.is(kind))
 }
 
 /// The parts of a shard that requests are passed to.
@@ -484,6 +495,21 @@ impl Router {
         self.waiting.push(WaitingRequest { awaited, request, until });
     }
 
+    /// Holds a request that the meta leader would refuse with `error`, if a server that is arriving
+    /// may change the result. Returns whether the request waits.
+    fn hold_for_servers(
+        &mut self,
+        request: &Request<'_>,
+        error: &ApiError,
+        cx: &ClusterContext<'_>,
+    ) -> bool {
+        let waits = is_for_lack_of_servers(error) && expects_servers(cx);
+        if waits {
+            self.wait(request, Awaited::Servers(usable_servers(cx)), cx);
+        }
+        waits
+    }
+
     fn serve_on_meta_shard(
         &mut self,
         request: &Request<'_>,
@@ -529,6 +555,13 @@ impl Router {
             if let Some(call) = call.filter(|_| is_unknown) {
                 return request.refuse_unavailable(&asset, &call, cx);
             }
+            if may_wait
+                && cx.meta.leads()
+                && let Err(error) = cx.meta.check_available(&asset, cx.nodes)
+                && self.hold_for_servers(request, &error, cx)
+            {
+                return;
+            }
             return cx.forward(cx.shard.holder_of(account, &asset.stream), request);
         }
 
@@ -554,7 +587,10 @@ impl Router {
         {
             request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx);
         } else if cx.meta.leads() && cx.engine.takes_request(account, &call, cx.now) {
-            self.serve_as_meta_leader(&call, request, to, cx);
+            let Err(error) = self.serve_as_meta_leader(&call, request, to, cx) else { return };
+            if !(may_wait && self.hold_for_servers(request, &error, cx)) {
+                request.refuse(&call, error, cx);
+            }
         }
     }
 
@@ -710,6 +746,7 @@ impl Router {
                         || to.assets.is_leaderless_member(asset, cx)
                 }
                 Awaited::MetaLead => cx.meta.leads() || cx.meta.leader() != Some(cx.own),
+                Awaited::Servers(usable) => usable_servers(cx) > *usable || !expects_servers(cx),
                 Awaited::Lead(asset) | Awaited::Election(asset) => {
                     to.assets.serves_reads(asset, cx)
                 }
@@ -727,7 +764,16 @@ impl Router {
             } else if let Awaited::Consumers(stream, remote) = awaited {
                 request.resume(|it| self.back_up(stream, &it, remote, until, to.assets, cx));
             } else {
-                request.resume(|it| self.serve_request(&it, false, to, cx));
+                // A new meta leader can lack an account and several servers, one after the other.
+                // The deadline stays the same.
+                let may_wait = cx.time < until
+                    && matches!(
+                        awaited,
+                        Awaited::Account(_) | Awaited::MetaLead | Awaited::Servers(_)
+                    );
+                let held = self.waiting.len();
+                request.resume(|it| self.serve_request(&it, may_wait, to, cx));
+                self.waiting.iter_mut().skip(held).for_each(|again| again.until = until);
             }
         }
     }
@@ -781,22 +827,20 @@ impl Router {
         }
     }
 
+    /// Serves a request, or returns the reason to refuse it. A refused request proposes nothing.
     fn serve_as_meta_leader(
         &mut self,
         call: &Call<'_>,
         request: &Request<'_>,
         to: &mut Handlers<'_>,
         cx: &mut ClusterContext<'_>,
-    ) {
-        let bytes = request.message.payload.len();
-        if let Err(error) = self.large_requests.admit(&request.account, bytes, cx.time) {
-            return request.refuse(call, error, cx);
-        }
+    ) -> Result<(), ApiError> {
+        self.large_requests.admit(&request.account, request.message.payload.len(), cx.time)?;
 
         let (stream, consumer) = (call.stream(), call.consumer());
         let mut streams = StreamApi::new(request, to.reconciler);
         let consumers = ConsumerApi::new(request, stream);
-        let outcome = request.parse(call, cx).and_then(|command| match command {
+        match request.parse(call, cx)? {
             Command::AccountInfo => account_info(call, request, to.usage, cx),
             Command::StreamNames(page) => {
                 lists::name_streams(&page, request, cx);
@@ -831,10 +875,6 @@ impl Router {
             | Command::UnpinConsumer(_)
             | Command::StepDown(_)
             | Command::PurgeAccount(_) => Ok(()),
-        });
-
-        if let Err(error) = outcome {
-            request.refuse(call, error, cx);
         }
     }
 

@@ -178,7 +178,7 @@ impl Leadership {
             self.lame_duck_since = Some(cx.time);
             self.unchecked = assets.registry().iter().map(|(id, _)| id).collect();
         }
-        cx.nodes.gone(&cx.settings.server_name);
+        cx.nodes.gone(&cx.settings.server_name, cx.time);
         self.apply_observer_rules(cx.meta.id(), assets, cx);
         self.check_observed(assets, cx)
     }

@@ -11,7 +11,7 @@ use super::lost_watchers::LostWatchers;
 use super::stalling_routes::StallingRoutes;
 use crate::meta::nodes::{Node, Nodes, peer_id};
 use crate::raft::types::{Index, PeerId};
-use crate::raft::{Raft, Time};
+use crate::raft::{Raft, Replica, Time};
 use crate::shard::ClusterContext;
 use jetstream::disk::Durability;
 use jetstream::shard::Level;
@@ -170,7 +170,7 @@ impl Servers {
         let outcome = if subject.ends_with(".STATSZ") {
             Node::from_statsz(payload, cx.time).map(|node| self.server_seen(node, cx))
         } else {
-            cx.nodes.on_shutdown_event(payload).map(|()| None)
+            cx.nodes.on_shutdown_event(payload, cx.time).map(|()| None)
         };
         outcome.unwrap_or_else(|error| {
             cx.out.log(Level::Warn, &format!("A message on {subject} cannot be read: {error}"));
@@ -294,6 +294,48 @@ pub(crate) fn report_impaired(peer: PeerId, cx: &mut ClusterContext<'_>) {
 pub(crate) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
     let is_running_go = cx.nodes.get(peer).is_some_and(|node| node.is_go && node.online);
     peer != cx.own && !is_running_go && !cx.has_extensions(peer)
+}
+
+/// Whether a server is an online member of the meta group whose statistics have arrived.
+fn is_usable(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
+    cx.meta_members().contains(&peer)
+        && cx.nodes.get(peer).is_some_and(|node| node.online && node.room.is_some())
+}
+
+/// The number of servers on which the meta leader can place assets.
+pub(crate) fn usable_servers(cx: &ClusterContext<'_>) -> usize {
+    cx.meta_members().iter().filter(|peer| is_usable(**peer, cx)).count()
+}
+
+/// Whether this server is the meta leader and may be about to learn of another usable server.
+///
+/// Statistics and membership lag behind RAFT: a server passes `/healthz` for two heartbeats after
+/// each contact with the leader. A new leader has not heard from all servers yet.
+pub(crate) fn expects_servers(cx: &ClusterContext<'_>) -> bool {
+    let (Some(since), Some(raft)) = (cx.meta.leader_since(), cx.groups.raft(cx.meta.id())) else {
+        return false;
+    };
+    let contact_lasts = 2 * cx.settings.raft.heartbeat;
+    let is_lame_duck = |node: &Node| {
+        node.has_left
+            && cx.out.reaches(&cx.settings.system_account, node.statsz_subject().as_bytes())
+    };
+    let is_arriving = |replica: &Replica| {
+        let has_returned =
+            |node: &Node| node.offline_since < replica.last_seen && !is_lame_duck(node);
+        cx.time < replica.last_seen + contact_lasts
+            && !is_usable(replica.peer, cx)
+            && cx.nodes.get(replica.peer).is_none_or(has_returned)
+    };
+    cx.now.saturating_since(since) < contact_lasts || raft.replicas().iter().any(is_arriving)
+}
+
+/// Has this server broadcast its statistics now, instead of when their timer next expires. The
+/// other servers reply to a new server id with their own statistics.
+pub(super) fn publish_statistics(cx: &mut ClusterContext<'_>) {
+    if let Some(own) = cx.nodes.get(cx.own) {
+        cx.out.send_system(&own.statsz_subject(), b"");
+    }
 }
 
 /// Two servers with one name have one peer id and would vote twice. The one that started later

@@ -146,6 +146,10 @@ impl ClusterState {
             GroupEvent::Follows => self.stop_leading_meta(cx),
             GroupEvent::Leader(leader) => {
                 cx.meta.set_leader(leader);
+                if leader.is_some() && cx.meta.assignments().is_recovering() {
+                    // Until the leader has the statistics, this server counts as offline.
+                    membership::publish_statistics(cx);
+                }
                 let text = match leader.map(|leader| (leader, cx.nodes.get(leader))) {
                     Some((leader, _)) if leader == cx.own => return,
                     Some((_, Some(node))) => {

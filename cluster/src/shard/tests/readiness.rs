@@ -1,8 +1,9 @@
 //! When a server says that it is healthy, or that something is created, the next request works.
 
+use super::script::error_code;
 use super::test_cluster::{Profile, TestCluster};
 use crate::shard::Settings;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 #[test]
@@ -25,6 +26,88 @@ fn a_server_is_healthy_only_when_streams_can_be_placed_on_it() {
         cluster.run_until(|cluster| (0..3).all(|server| cluster.health_problem(server).is_none()));
         assert_eq!(cluster.meta_size(), 3, "seed {seed}");
         cluster.add_stream(json!({}));
+    }
+}
+
+/// Sends a request to the API through a server. Returns the inbox of the reply.
+fn request(cluster: &mut TestCluster, server: usize, call: &str, body: &Value) -> usize {
+    let reply = format!("reply.{call}");
+    let inbox = cluster.subscribe(server, &reply);
+    cluster.publish(server, &format!("$JS.API.{call}"), &reply, "", &body.to_string());
+    inbox
+}
+
+fn error_codes(cluster: &mut TestCluster, inbox: usize) -> Vec<u64> {
+    cluster.take_json(inbox).iter().map(error_code).collect()
+}
+
+/// The leader refused the stream while it lacked a server's statistics, or the third member.
+#[test]
+fn a_stream_is_created_as_soon_as_a_new_cluster_has_a_meta_leader() {
+    for (expected_servers, seed) in [2, 3].into_iter().flat_map(|n| (0..5).map(move |s| (n, s))) {
+        let settings = Settings { expected_servers, ..Settings::default() };
+        let mut cluster = TestCluster::started(vec![Profile::default(); 3], settings, seed);
+        cluster.transit().delay = Duration::from_millis(2);
+        cluster.drop_messages("ID2.STATSZ", None);
+        cluster.run_until(|cluster| cluster.meta_leader().is_some());
+
+        let config = json!({ "name": "S", "num_replicas": 3 });
+        let inbox = request(&mut cluster, 0, "STREAM.CREATE.S", &config);
+        cluster.run_for(Duration::from_millis(100));
+        cluster.drop_nothing();
+        cluster.notify();
+        cluster.seconds(3);
+        assert_eq!(error_codes(&mut cluster, inbox), [0], "{expected_servers}, seed {seed}");
+    }
+}
+
+#[test]
+fn a_stream_that_no_server_can_take_is_refused_by_a_new_leader_too() {
+    let mut cluster = TestCluster::started(vec![Profile::default(); 3], Settings::default(), 0);
+    cluster.run_until(|cluster| cluster.meta_leader().is_some());
+    let config = json!({ "name": "S", "num_replicas": 5 });
+    for wait in [Duration::from_millis(2_100), Duration::from_millis(1)] {
+        let inbox = request(&mut cluster, 0, "STREAM.CREATE.S", &config);
+        cluster.run_for(wait);
+        assert_eq!(error_codes(&mut cluster, inbox), [10005]);
+    }
+}
+
+/// The meta leader said "offline" until the restarted server's statistics arrived.
+#[test]
+fn unreplicated_assets_are_not_offline_once_their_server_is_healthy() {
+    let mut cluster = TestCluster::new(3);
+    cluster.make_meta_leader(0);
+    cluster.add_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s2"] } }));
+    cluster.add_consumer(json!({ "ack_policy": "none" }));
+    cluster.take_down(2);
+    let inbox = request(&mut cluster, 1, "STREAM.INFO.S", &json!({}));
+    cluster.run_for(Duration::from_millis(1));
+    assert_eq!(error_codes(&mut cluster, inbox), [10118], "a stopped server is offline at once");
+
+    cluster.drop_messages(".STATSZ", Some(0));
+    cluster.profiles[2].id_suffix = "b";
+    let requests_for_statistics = cluster.subscribe_as_system(2, "$SYS.REQ.SERVER.ID2b.STATSZ");
+    cluster.start(2);
+    cluster.run_until(|cluster| cluster.health_problem(2).is_none());
+    assert_eq!(cluster.take(requests_for_statistics).len(), 1);
+
+    // The slow server's own replies must not lose a race against a refusal.
+    cluster.transit().delay = Duration::from_millis(5);
+    let consumer = |name| json!({ "stream_name": "S", "config": { "durable_name": name } });
+    let calls = [
+        ("STREAM.INFO.S", json!({})),
+        ("STREAM.CREATE.S", json!(cluster.assignment("S").stream.config)),
+        ("CONSUMER.CREATE.S.c", consumer("c")),
+        ("CONSUMER.CREATE.S.d", consumer("d")),
+    ];
+    let inboxes = calls.map(|(call, body)| (call, request(&mut cluster, 0, call, &body)));
+    cluster.run_for(Duration::from_millis(100));
+    cluster.drop_nothing();
+    cluster.notify();
+    cluster.run_for(Duration::from_millis(500));
+    for (call, inbox) in inboxes {
+        assert_eq!(error_codes(&mut cluster, inbox), [0], "{call}");
     }
 }
 

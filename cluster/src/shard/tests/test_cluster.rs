@@ -818,9 +818,12 @@ impl TestCluster {
     }
 
     /// Servers publish their statistics.
-    fn notify(&mut self) {
+    pub(crate) fn notify(&mut self) {
         self.told = self.now;
-        for server in (0..self.members.len()).filter(|at| !self.members[*at].is_empty()) {
+        for server in 0..self.members.len() {
+            if !self.runs(server) || self.is_paused(server) {
+                continue;
+            }
             let profile = &self.profiles[server];
             let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
             let id = format!("ID{server}{}", profile.id_suffix);
