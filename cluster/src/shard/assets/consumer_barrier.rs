@@ -248,6 +248,8 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
 
     use serde_json::json;
+    use std::collections::BTreeSet;
+    use std::time::Duration;
 
     #[test]
     fn a_creation_gets_its_reply_when_the_leader_fails_while_it_awaits_the_streams_leader() {
@@ -307,6 +309,49 @@ mod tests {
             assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
             assert_eq!(cluster.send("s.a", "", "first")["seq"], 1);
             assert_eq!(cluster.consume("c", 1), ["first"]);
+        }
+    }
+
+    /// The reply came after three seconds. The leader then woke up, read the publishes before the
+    /// meta log, and acknowledged and dropped them.
+    #[test]
+    fn messages_for_a_consumer_created_while_the_streams_leader_is_paused_are_kept() {
+        for (pause_millis, idle_seconds) in
+            [(3_500, 2), (4_000, 2), (4_500, 2), (5_000, 30), (12_000, 30)]
+        {
+            let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+            cluster.make_meta_leader(0);
+            cluster.make_leader("S", 1);
+            cluster.seconds(idle_seconds);
+            cluster.pause(1);
+
+            let (created, acks) = (cluster.subscribe(0, "created"), cluster.subscribe(0, "ack"));
+            let config = json!({ "durable_name": "c", "ack_policy": "explicit" });
+            let request = json!({ "stream_name": "S", "config": config }).to_string();
+            cluster.publish(0, "$JS.API.CONSUMER.CREATE.S.c", "created", "", &request);
+
+            // The client publishes every 100 ms from the moment that it has the reply.
+            let (mut is_created, mut acknowledged) = (false, BTreeSet::new());
+            for elapsed in (0..pause_millis + 3_000).step_by(100) {
+                if elapsed == pause_millis {
+                    cluster.resume();
+                }
+                is_created |= cluster.take_json(created).iter().any(|it| error_code(it) == 0);
+                if is_created {
+                    cluster.publish(0, "s.a", "ack", "", "");
+                }
+                cluster.run_for(Duration::from_millis(100));
+                let replies = cluster.take_json(acks);
+                acknowledged.extend(replies.iter().filter_map(|ack| ack["seq"].as_u64()));
+            }
+
+            acknowledged.remove(&0);
+            assert!(!acknowledged.is_empty(), "{pause_millis}\n{}", cluster.log());
+            cluster.seconds(3);
+            let stored = cluster.common_content("S").expect("equal replicas");
+            acknowledged.retain(|sequence| !stored.contains_key(sequence));
+            assert_eq!(acknowledged, BTreeSet::new(), "dropped after a pause of {pause_millis} ms");
+            assert_eq!(cluster.fetch("c", 1_000).len(), stored.len());
         }
     }
 

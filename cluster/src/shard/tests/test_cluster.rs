@@ -389,6 +389,8 @@ pub(crate) struct TestCluster {
     pub old_servers: Vec<usize>,
     /// A server whose streams start jobs only in [`TestCluster::run_one_job`].
     pub saturated: Option<usize>,
+    /// A server whose process is suspended, and the messages that wait in its sockets.
+    paused: Option<(usize, Vec<(To, Sent)>)>,
     /// The timers and thresholds of all servers.
     settings: Settings,
     /// What differs between them. A change takes effect at the next start; one of tags with the
@@ -448,6 +450,7 @@ impl TestCluster {
             starts: seed,
             old_servers: Vec::new(),
             saturated: None,
+            paused: None,
             settings,
             profiles,
             told: now,
@@ -786,6 +789,29 @@ impl TestCluster {
         }
     }
 
+    /// Suspends an idle server, like `SIGSTOP`. The other servers still see its subscriptions.
+    pub(crate) fn pause(&mut self, server: usize) {
+        self.settle();
+        self.paused = Some((server, Vec::new()));
+    }
+
+    /// Lets the paused server continue. It reads the connection of the clients' account first, and
+    /// handles those messages before any of its timers.
+    pub(crate) fn resume(&mut self) {
+        self.settle();
+        let (server, waiting) = self.paused.take().expect("a paused server");
+        let (system, clients): (Vec<_>, Vec<_>) =
+            waiting.into_iter().partition(|(_, sent)| sent.account == SYSTEM);
+        for connection in [clients, system] {
+            connection.into_iter().for_each(|(to, sent)| self.arrive(server, to, sent));
+            self.settle();
+        }
+    }
+
+    fn is_paused(&self, server: usize) -> bool {
+        self.paused.as_ref().is_some_and(|(paused, _)| *paused == server)
+    }
+
     /// As [`TestCluster::running`].
     pub(crate) fn member(&mut self, server: usize) -> &mut ServerShard {
         let shard = self.holder(server, "S");
@@ -959,6 +985,9 @@ impl TestCluster {
     }
 
     fn arrive(&mut self, server: usize, to: To, sent: Sent) {
+        if let Some((_, waiting)) = self.paused.as_mut().filter(|(paused, _)| *paused == server) {
+            return waiting.push((to, sent));
+        }
         match to {
             To::Client(id) => {
                 self.router.arrived.entry(id).or_default().push_back((sent.to, sent.message))
@@ -1012,6 +1041,9 @@ impl TestCluster {
 
     fn tick(&mut self) {
         for server in 0..self.members.len() {
+            if self.is_paused(server) {
+                continue;
+            }
             for shard in 0..self.members[server].len() {
                 if self.members[server][shard]
                     .next_deadline()
