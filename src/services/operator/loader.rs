@@ -182,6 +182,8 @@ struct AccountLoader {
     /// The reply subject for synchronisation requests.
     sync_inbox: String,
     packing: VecDeque<Packing>,
+    /// The confirmations of updates from other servers' clients, in the order in which they are due.
+    delayed: VecDeque<requests::DelayedReply>,
 }
 
 /// Starts the account loader. It takes requests when this returns.
@@ -225,6 +227,7 @@ pub(crate) fn start(
             sequence: 0,
             sync_inbox: String::new(),
             packing: VecDeque::new(),
+            delayed: VecDeque::new(),
         };
         loader.run(&subscribed);
     })?;
@@ -291,7 +294,8 @@ impl AccountLoader {
             Instant::now() + Duration::from_secs(seconds)
         });
         let late = self.loading.deadline();
-        let others = [self.next_bootstrap, self.next_check, self.sync.deadline(), late];
+        let reply = self.delayed.front().map(|reply| reply.due);
+        let others = [self.next_bootstrap, self.next_check, self.sync.deadline(), late, reply];
         others.into_iter().flatten().chain(due).min()
     }
 
@@ -317,6 +321,7 @@ impl AccountLoader {
         if is_due(self.loading.deadline()) {
             self.give_up_late(instant);
         }
+        self.send_delayed(instant);
     }
 
     // ---- expiry ----

@@ -34,7 +34,7 @@ pub(super) enum OnLoaded {
     /// Report whether an expired account was renewed.
     NotifyRenewed(Done),
     /// Answer a request on this reply subject.
-    Answer(Vec<u8>, UpdateOutcome),
+    Answer(requests::ReplyTo, UpdateOutcome),
     /// Finish an attempt to fetch the system account at startup.
     Bootstrapped,
 }

@@ -5,6 +5,7 @@ use super::synchronisation::{PACK_SUBJECT, pack_subject_of};
 use super::{AccountLoader, Resolver, unix_now};
 use crate::base::jwt::{AccountClaims, decode_account, decode_generic};
 use crate::base::nkey::{self, KeyType};
+use crate::core::delivery::Kind;
 use crate::core::events::ServerInfo;
 use crate::core::internal::SubscribeOptions;
 use crate::core::internal::{Outgoing, Received};
@@ -14,7 +15,7 @@ use jetstream::admission::{Cause, Receiver};
 use parser::compat::json_write;
 use parser::compat::quote::quote;
 use serde::Serialize;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Accounts whose claims are sent to another server in one turn.
 const PACKED_IN_A_TURN: usize = 32;
@@ -36,6 +37,35 @@ const REFRESH_REPLY: u64 = 9;
 pub(super) struct Packing {
     reply: Vec<u8>,
     accounts: std::vec::IntoIter<String>,
+}
+
+/// How long a server waits before it confirms the update of another server's client.
+///
+/// Every server confirms an update, and many tools return at the first confirmation. A server without
+/// connections of the account would always be first. The delay lets the requester's own server, on
+/// which the requester is most likely to rely next, apply the update before.
+const REMOTE_REPLY_DELAY: Duration = Duration::from_millis(100);
+
+/// Where the outcome of an update goes.
+pub(super) struct ReplyTo {
+    /// The reply subject, or empty.
+    subject: Vec<u8>,
+    /// The request has come over a route or gateway.
+    is_remote: bool,
+}
+
+impl ReplyTo {
+    fn of(request: &Received<'_>) -> ReplyTo {
+        let is_remote = matches!(request.kind, Kind::Router | Kind::Gateway);
+        ReplyTo { subject: request.reply.to_vec(), is_remote }
+    }
+}
+
+/// A response that waits for [`REMOTE_REPLY_DELAY`].
+pub(super) struct DelayedReply {
+    pub(super) due: Instant,
+    subject: Vec<u8>,
+    body: Vec<u8>,
 }
 
 impl AccountLoader {
@@ -104,13 +134,13 @@ impl AccountLoader {
             Resolver::Full(_) | Resolver::Cache(_) => self.update_stored(Some(&account), message),
         };
         if let Some(outcome) = outcome {
-            self.respond(message.reply, outcome);
+            self.respond(&ReplyTo::of(message), outcome);
         }
     }
 
     fn update_request(&mut self, message: &Received<'_>) {
         if let Some(outcome) = self.update_stored(None, message) {
-            self.respond(message.reply, outcome);
+            self.respond(&ReplyTo::of(message), outcome);
         }
     }
 
@@ -126,7 +156,7 @@ impl AccountLoader {
         else {
             return Some((of, "jwt update skipped", Ok(())));
         };
-        let updated = OnLoaded::Answer(message.reply.to_vec(), (of.clone(), "jwt updated", Ok(())));
+        let updated = OnLoaded::Answer(ReplyTo::of(message), (of.clone(), "jwt updated", Ok(())));
         match self.update(&known, &token, Some(updated)) {
             Ok(()) => None,
             Err(error) => Some((of, FAILED, Err(error))),
@@ -150,7 +180,7 @@ impl AccountLoader {
             self.load_if_awaited(&of);
             return Some(outcome);
         }
-        let replied = OnLoaded::Answer(message.reply.to_vec(), outcome.clone());
+        let replied = OnLoaded::Answer(ReplyTo::of(message), outcome.clone());
         self.apply_stored(&of, Some(replied)).err().map(|()| outcome)
     }
 
@@ -228,13 +258,28 @@ impl AccountLoader {
         })
     }
 
-    pub(super) fn respond(&mut self, reply: &[u8], outcome: UpdateOutcome<&str>) {
+    pub(super) fn respond(&mut self, reply: &ReplyTo, outcome: UpdateOutcome<&str>) {
         updates::log(&self.server.core().log, &outcome);
-        if !reply.is_empty() {
-            // Each connection applies changed imports, limits and revocations on its own reactor.
-            self.server.connections().await_notices();
-            let body = updates::encode(self.server_part(), &outcome);
-            self.answer(reply, &body);
+        if reply.subject.is_empty() {
+            return;
+        }
+
+        // Each connection applies changed imports, limits and revocations on its own reactor.
+        self.server.connections().await_notices();
+        let body = updates::encode(self.server_part(), &outcome);
+        if reply.is_remote {
+            let due = Instant::now() + REMOTE_REPLY_DELAY;
+            self.delayed.push_back(DelayedReply { due, subject: reply.subject.clone(), body });
+        } else {
+            self.answer(&reply.subject, &body);
+        }
+    }
+
+    pub(super) fn send_delayed(&mut self, now: Instant) {
+        while self.delayed.front().is_some_and(|reply| reply.due <= now)
+            && let Some(reply) = self.delayed.pop_front()
+        {
+            self.answer(&reply.subject, &reply.body);
         }
     }
 
@@ -356,7 +401,7 @@ impl AccountLoader {
             Ok(accounts) => accounts,
             Err(error) => {
                 let text = format!("delete accounts request by {by} failed");
-                return self.respond(message.reply, (String::new(), &text, Err(error)));
+                return self.respond(&ReplyTo::of(message), (String::new(), &text, Err(error)));
             }
         };
 
@@ -369,10 +414,10 @@ impl AccountLoader {
         let deleted = deleted.len();
         if errors.is_empty() {
             let text = format!("deleted {deleted} accounts");
-            return self.respond(message.reply, (String::new(), &text, Ok(())));
+            return self.respond(&ReplyTo::of(message), (String::new(), &text, Ok(())));
         }
         let text = format!("deleted {deleted} accounts, failed for {}", errors.len());
-        self.respond(message.reply, (String::new(), &text, Err(errors.join("\n"))));
+        self.respond(&ReplyTo::of(message), (String::new(), &text, Err(errors.join("\n"))));
     }
 
     /// Validates a delete request. Returns its subject and the accounts to delete.
