@@ -9,7 +9,7 @@ use super::limits::{check_filter, check_list_filter, check_request_size};
 use super::requests::{
     CreateConsumerRequest, MessageDeleteRequest, PageRequest, PauseRequest, PeerRequest,
     PurgeRequest, RestoreRequest, SnapshotRequest, StepdownRequest, StreamConfigRequest,
-    StreamInfoRequest, UnpinRequest,
+    StreamInfoRequest, UnackedRequest, UnpinRequest,
 };
 use super::responses::{
     ConsumerNames, EmptyBody, List, Page, Paused, Purged, Response, RestoreStarted, StreamNames,
@@ -70,6 +70,8 @@ pub enum Command {
     DeleteConsumer,
     /// Pause or resume a consumer.
     PauseConsumer(PauseRequest),
+    /// List a consumer's unacknowledged messages.
+    ConsumerUnacked(UnackedRequest),
     /// Unpin the client of a priority group.
     UnpinConsumer(UnpinRequest),
     /// Have another replica lead a stream or consumer.
@@ -311,6 +313,10 @@ fn parse_for_consumer(
     let admitted = admission.check(header);
     match call {
         ConsumerCall::Info => body.none().and(admitted).map(|()| Command::ConsumerInfo),
+        ConsumerCall::Unacked => {
+            admitted?;
+            body.optional(&shapes::CONSUMER_UNACKED_REQUEST).map(Command::ConsumerUnacked)
+        }
         ConsumerCall::Delete => admitted.and(body.none()).map(|()| Command::DeleteConsumer),
         ConsumerCall::Pause => {
             let requested = body.optional(&shapes::CONSUMER_PAUSE_REQUEST)?;

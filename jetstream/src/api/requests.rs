@@ -97,6 +97,16 @@ pub struct PauseRequest {
     pub pause_until: Option<DateTime>,
 }
 
+/// A request for a page of a consumer's unacknowledged messages.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct UnackedRequest {
+    /// The lowest stream sequence of the page.
+    pub seq: u64,
+    /// The most messages of the page; 0 for the server's bound.
+    pub limit: u64,
+}
+
 /// Which group loses its pinned client.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]

@@ -243,6 +243,9 @@ pub static CONSUMERS_REQUEST: Object = paged("JSApiConsumersRequest", &[]);
 /// A request to pause or resume a consumer.
 pub static CONSUMER_PAUSE_REQUEST: Object =
     object("JSApiConsumerPauseRequest", &[("pause_until", Shape::Time)]);
+/// A page of a consumer's unacknowledged messages.
+pub static CONSUMER_UNACKED_REQUEST: Object =
+    object("JSApiConsumerUnackedRequest", &[("seq", Shape::Unsigned), ("limit", Shape::Unsigned)]);
 /// Which group loses its pinned client.
 pub static CONSUMER_UNPIN_REQUEST: Object =
     object("JSApiConsumerUnpinRequest", &[("group", Shape::Text)]);

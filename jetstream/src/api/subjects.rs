@@ -89,6 +89,8 @@ pub enum StreamCall {
 pub enum ConsumerCall {
     /// Configuration and state.
     Info,
+    /// A page of the messages that were taken for delivery and are not acknowledged.
+    Unacked,
     /// Delete it.
     Delete,
     /// Pause or resume the consumer.
@@ -139,6 +141,7 @@ impl<'a> Call<'a> {
             }
             ["CONSUMER", "CREATE", name, ..] => Some(Call::ConsumerCreate { stream: name }),
             ["CONSUMER", "INFO", s, c] => consumer(s, c, ConsumerCall::Info),
+            ["CONSUMER", "UNACKED", s, c] => consumer(s, c, ConsumerCall::Unacked),
             ["CONSUMER", "DELETE", s, c] => consumer(s, c, ConsumerCall::Delete),
             ["CONSUMER", "PAUSE", s, c] => consumer(s, c, ConsumerCall::Pause),
             ["CONSUMER", "UNPIN", s, c] => consumer(s, c, ConsumerCall::Unpin),
@@ -185,6 +188,7 @@ impl<'a> Call<'a> {
             }
             Call::Consumer { call, .. } => match call {
                 ConsumerCall::Info => "consumer_info_response",
+                ConsumerCall::Unacked => "consumer_unacked_response",
                 ConsumerCall::Delete => "consumer_delete_response",
                 ConsumerCall::Pause => "consumer_pause_response",
                 ConsumerCall::Unpin => "consumer_unpin_response",

@@ -62,6 +62,7 @@ mod sourcing;
 mod start;
 mod stream_changes;
 mod subject_order;
+mod unacked;
 mod update;
 mod wait_queue;
 

@@ -196,6 +196,7 @@ impl<'a> Reads<'a> {
             },
             Call::Consumer { call, .. } => match call {
                 ConsumerCall::Info
+                | ConsumerCall::Unacked
                 | ConsumerCall::Delete
                 | ConsumerCall::Pause
                 | ConsumerCall::Unpin

@@ -230,7 +230,7 @@ fn requests() -> Vec<Surface> {
             example,
         )
     };
-    let shaped: [(&str, &str, &Object); 20] = [
+    let shaped: [(&str, &str, &Object); 21] = [
         ("names", "STREAM.NAMES", &STREAM_NAMES_REQUEST),
         ("list", "STREAM.LIST", &STREAM_LIST_REQUEST),
         ("info", "STREAM.INFO.S", &STREAM_INFO_REQUEST),
@@ -241,6 +241,7 @@ fn requests() -> Vec<Surface> {
         ("consumer-names", "CONSUMER.NAMES.S", &CONSUMERS_REQUEST),
         ("consumer-list", "CONSUMER.LIST.S", &CONSUMERS_REQUEST),
         ("pause", "CONSUMER.PAUSE.S.c", &CONSUMER_PAUSE_REQUEST),
+        ("unacked", "CONSUMER.UNACKED.S.c", &CONSUMER_UNACKED_REQUEST),
         ("unpin", "CONSUMER.UNPIN.S.c", &CONSUMER_UNPIN_REQUEST),
         ("stepdown", "STREAM.LEADER.STEPDOWN.S", &STEPDOWN_REQUEST),
         ("consumer-stepdown", "CONSUMER.LEADER.STEPDOWN.S.c", &STEPDOWN_REQUEST),

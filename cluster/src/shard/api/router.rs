@@ -114,7 +114,11 @@ fn asset_of(call: &Call<'_>, account: &str) -> Option<Asset> {
         Call::Consumer {
             stream,
             consumer,
-            call: ConsumerCall::Info | ConsumerCall::Unpin | ConsumerCall::LeaderStepdown,
+            call:
+                ConsumerCall::Info
+                | ConsumerCall::Unacked
+                | ConsumerCall::Unpin
+                | ConsumerCall::LeaderStepdown,
         } => Some(asset(account, stream, Some(consumer))),
         _ => None,
     }
@@ -133,7 +137,7 @@ fn is_read(call: &Call<'_>) -> bool {
                 | StreamCall::ConsumerNames
                 | StreamCall::ConsumerList
         ),
-        Call::Consumer { call, .. } => matches!(call, ConsumerCall::Info),
+        Call::Consumer { call, .. } => matches!(call, ConsumerCall::Info | ConsumerCall::Unacked),
         _ => false,
     }
 }
@@ -149,7 +153,12 @@ fn is_info(call: &Call<'_>) -> bool {
 
 /// Whether no harm is done if two leaders of an asset both serve a call.
 fn is_repeatable(call: &Call<'_>) -> bool {
-    is_info(call) || matches!(call, Call::Stream { call: StreamCall::MessageGet, .. })
+    is_info(call)
+        || matches!(
+            call,
+            Call::Stream { call: StreamCall::MessageGet, .. }
+                | Call::Consumer { call: ConsumerCall::Unacked, .. }
+        )
 }
 
 /// How to repeat a local client's request that a starting cluster may drop; `None` for not at all.
@@ -872,6 +881,7 @@ impl Router {
             | Command::DeleteMessage(_)
             | Command::Snapshot(_)
             | Command::ConsumerInfo
+            | Command::ConsumerUnacked(_)
             | Command::UnpinConsumer(_)
             | Command::StepDown(_)
             | Command::PurgeAccount(_) => Ok(()),

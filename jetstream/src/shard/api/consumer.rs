@@ -6,7 +6,9 @@
 use super::request::{ApiResult, Request, Served};
 use crate::api::command::check_identity;
 use crate::api::error::ErrorKind;
-use crate::api::requests::{CreateConsumerRequest, PageRequest, PauseRequest, UnpinRequest};
+use crate::api::requests::{
+    CreateConsumerRequest, PageRequest, PauseRequest, UnackedRequest, UnpinRequest,
+};
 use crate::api::responses::{
     ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Paused, Success,
 };
@@ -156,6 +158,13 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let ConsumerApi { entry, request, cx } = self;
         let info = entry.consumer_info(named(entry, request)?, true, cx);
         Ok(Some(request.response(info.ok_or(ErrorKind::ConsumerNotFound)?)))
+    }
+
+    pub(super) fn unacked(self, page: &UnackedRequest) -> Served {
+        let ConsumerApi { entry, request, .. } = self;
+        let id = named(entry, request)?;
+        let consumer = &entry.consumers.get(id).ok_or(ErrorKind::ConsumerNotFound)?.consumer;
+        Ok(Some(request.response(consumer.unacked(page))))
     }
 
     pub(super) fn delete(self) -> Served {
@@ -356,6 +365,42 @@ mod tests {
         ] {
             let response = bench.consumer_action("S", name, action, config);
             assert_eq!(code(&response), expected, "{action} {config}: {response}");
+        }
+    }
+
+    #[test]
+    fn pending_and_exhausted_messages_are_listed_in_pages_and_can_be_terminated() {
+        for max_deliver in [1, 2] {
+            let mut bench = Bench::new();
+            bench.create("S", "");
+            bench.consumer(
+                "S",
+                "c",
+                &format!(r#","max_deliver":{max_deliver},"ack_wait":1000000000"#),
+            );
+            bench.request("S", "fails");
+            for _ in 0..max_deliver {
+                assert_eq!(bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", ""), "fails");
+                bench.after(2);
+            }
+            for payload in ["terminated", "pending"] {
+                bench.request("S", payload);
+                assert_eq!(bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", ""), payload);
+            }
+
+            let page = bench.api("CONSUMER.UNACKED.S.c", r#"{"limit":2}"#);
+            assert_eq!(page["messages"][0]["state"], "exhausted", "{page}");
+            assert_eq!(page["messages"][1]["state"], "pending");
+            assert_eq!(page["messages"][1]["deliveries"], 1);
+            assert_eq!(page["next_seq"], 3);
+
+            for message in page["messages"].as_array().unwrap() {
+                bench.request(message["ack_subject"].as_str().unwrap(), "+TERM");
+            }
+            let page = bench.api("CONSUMER.UNACKED.S.c", "");
+            assert_eq!(page["messages"][0]["seq"], 3, "{page}");
+            assert!(page["messages"][1].is_null() && page["next_seq"].is_null());
+            assert_eq!(code(&bench.api("CONSUMER.UNACKED.S.none", "")), 10014);
         }
     }
 

@@ -201,6 +201,7 @@ fn execute_on(api: StreamApi<'_, '_>, command: Command) -> Served {
         Command::ConsumerList(page) => api.consumers().list(&page),
         Command::CreateConsumer(body) => api.consumers().create(body),
         Command::ConsumerInfo => api.consumers().info(),
+        Command::ConsumerUnacked(page) => api.consumers().unacked(&page),
         Command::DeleteConsumer => api.consumers().delete(),
         Command::PauseConsumer(body) => api.consumers().pause(&body),
         Command::UnpinConsumer(body) => api.consumers().unpin(&body),

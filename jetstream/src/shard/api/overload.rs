@@ -160,7 +160,7 @@ fn is_info_request(call: &Call<'_>) -> bool {
         Call::Stream { call, .. } => {
             matches!(call, StreamCall::Info | StreamCall::ConsumerNames | StreamCall::ConsumerList)
         }
-        Call::Consumer { call, .. } => matches!(call, ConsumerCall::Info),
+        Call::Consumer { call, .. } => matches!(call, ConsumerCall::Info | ConsumerCall::Unacked),
         _ => false,
     }
 }

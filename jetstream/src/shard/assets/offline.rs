@@ -120,10 +120,12 @@ impl OfflineStream {
                 let empty = List::<()>::empty("consumers");
                 Ok(Some(request.response(List { page, missing, offline, ..empty })))
             }
-            Command::ConsumerInfo => Err(match self.consumers.get(request.call.consumer()) {
-                Some(Some(reason)) => ErrorKind::ConsumerOfflineReason.with(reason),
-                _ => ErrorKind::ConsumerNotFound.into(),
-            }),
+            Command::ConsumerInfo | Command::ConsumerUnacked(_) => {
+                Err(match self.consumers.get(request.call.consumer()) {
+                    Some(Some(reason)) => ErrorKind::ConsumerOfflineReason.with(reason),
+                    _ => ErrorKind::ConsumerNotFound.into(),
+                })
+            }
             _ => Err(self.error()),
         }
     }

@@ -402,7 +402,8 @@ mod tests {
         let is_field = |name: &&str| name.chars().all(|it| it.is_ascii_lowercase() || it == '_');
         let fields: Vec<_> = fields.filter(is_field).filter(|name| !name.is_empty()).collect();
         assert!(fields.len() > 100);
-        for field in fields {
+        // Only CONSUMER.UNACKED has a limit, and the Go server lacks that call.
+        for field in fields.into_iter().filter(|field| *field != "limit") {
             assert!(sent.contains(&format!("\"{field}\":")), "{field}");
         }
     }
