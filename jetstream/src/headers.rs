@@ -87,6 +87,8 @@ pub const LAST_STREAM: &str = "Nats-Last-Stream";
 pub const CONSUMER_STALLED: &str = "Nats-Consumer-Stalled";
 /// With `create`, a request for a stream's info gets the response type of a creation.
 pub const RESPONSE_TYPE: &str = "Nats-Response-Type";
+/// In a message get: how many further messages the reply may have. The Go server ignores it.
+pub const GET_FOLLOWING: &str = "Nats-Get-Following";
 
 /// The whole header with which a stream's leader ends the consumer of a mirror or source when it
 /// steps down. The Go server takes it for a heartbeat without news.
@@ -94,8 +96,8 @@ pub(crate) const ORIGIN_STEPS_DOWN: &str = "NATS/1.0 100 Leadership Change\r\n\r
 
 /// The only fields of a client's request that enter the system account. Servers there act on other
 /// fields, such as a trace destination, with the rights of that account.
-pub const RELAYED_TO_SYSTEM: [&str; 4] =
-    [REQUIRED_API_LEVEL, STREAM_IDENTITY, RESPONSE_TYPE, "Accept-Encoding"];
+pub const RELAYED_TO_SYSTEM: [&str; 5] =
+    [REQUIRED_API_LEVEL, STREAM_IDENTITY, RESPONSE_TYPE, GET_FOLLOWING, "Accept-Encoding"];
 
 /// The value of the first field called `name`, without leading spaces; `None` without the field.
 pub fn value<'a>(header: &'a [u8], name: &str) -> Option<&'a [u8]> {

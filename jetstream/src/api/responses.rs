@@ -312,6 +312,17 @@ pub struct MessageGet {
     pub message: Option<StoredMessageJson>,
 }
 
+/// The response to a request for a message and those that follow it.
+#[derive(Clone, Debug, Serialize)]
+pub struct MessageBatch {
+    /// The first message.
+    pub message: StoredMessageJson,
+    /// The next messages that match the request's subject.
+    pub following: Vec<StoredMessageJson>,
+    /// The response has every matching message from the first up to this sequence.
+    pub through: u64,
+}
+
 /// A stored message in JSON.
 #[derive(Clone, Debug, Serialize)]
 pub struct StoredMessageJson {

@@ -10,8 +10,9 @@ use crate::api::requests::{
     MessageDeleteRequest, PurgeRequest, SnapshotRequest, StreamConfigRequest, StreamInfoRequest,
 };
 use crate::api::responses::{
-    MessageGet, Page, PagedStreamInfo, Purged, Response, StoredMessageJson, Success,
+    MessageBatch, MessageGet, Page, PagedStreamInfo, Purged, Response, StoredMessageJson, Success,
 };
+use crate::headers;
 use crate::shard::assets::update::StreamUpdate;
 use crate::shard::backup::snapshot;
 use crate::shard::commit::pending_replies::SyncTarget;
@@ -21,7 +22,7 @@ use crate::store::error::StoreResult;
 use crate::store::message::StoredMessage;
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{self, Store};
-use crate::stream::{GetRequest, PurgedStore};
+use crate::stream::{Following, GetRequest, PurgedStore};
 use crate::types::{StreamSequence, StreamState};
 use data_encoding::BASE64;
 
@@ -144,6 +145,12 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
     /// The lookup is tried here, then in a short job, then in a long one.
     pub(super) fn get_message(self, get: GetRequest) -> Served {
         let StreamApi { entry, request, cx } = self;
+        if let Some(count) = headers::value(&request.message.header, headers::GET_FOLLOWING) {
+            let count = std::str::from_utf8(count).ok().and_then(|it| it.parse().ok());
+            let count = count.filter(|_| get.can_be_followed()).ok_or(ErrorKind::BadRequest)?;
+            return get_batch(entry, request, get, count, cx);
+        }
+
         let no_headers = get.no_headers;
         if let Some(found) = quickly(entry.stream.store(), &mut { ALLOWANCE }, |it| get.find(it)) {
             return get_response(entry, request, found, no_headers);
@@ -177,15 +184,70 @@ fn get_response(
     no_headers: bool,
 ) -> Served {
     let found = found.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
-    let found = found.ok_or(ErrorKind::NoMessageFound)?;
-    let message = Some(StoredMessageJson {
-        subject: String::from_utf8_lossy(found.subject()).into_owned(),
-        seq: found.sequence().get(),
-        hdrs: if no_headers { String::new() } else { BASE64.encode(found.header()) },
-        data: BASE64.encode(found.payload()),
-        time: found.timestamp(),
-    });
-    let response = ApiResponse { is_counted: false, ..request.response(MessageGet { message }) };
+    let message = Some(message_json(&found.ok_or(ErrorKind::NoMessageFound)?, no_headers));
+    read_response(entry, request, MessageGet { message })
+}
+
+/// Gets a message and up to `count` that follow it. A job reads and encodes them: a short job,
+/// unless the search for the first message is long.
+fn get_batch(
+    entry: &mut StreamEntry,
+    request: &Request<'_>,
+    get: GetRequest,
+    count: usize,
+    cx: &mut ShardContext<'_>,
+) -> Served {
+    let short = move |store: &mut dyn Store| {
+        let first = briefly(store, |it| get.find(it));
+        (first.map(|first| read_batch(store, &get, first, count)), get)
+    };
+    request.on_store(entry, Cost::Waits, short, cx, move |entry, request, (tried, get), cx| {
+        if let Some(batch) = tried {
+            return read_response(entry, request, batch?);
+        }
+        let long = move |store: &mut dyn Store| {
+            let first = get.find(store);
+            read_batch(store, &get, first, count)
+        };
+        request.on_store(entry, Cost::Grows, long, cx, |entry, request, batch, _| {
+            read_response(entry, request, batch?)
+        })
+    })
+}
+
+fn read_batch(
+    store: &mut dyn Store,
+    get: &GetRequest,
+    first: StoreResult<Option<StoredMessage>>,
+    count: usize,
+) -> ApiResult<MessageBatch> {
+    let first = first.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
+    let first = first.ok_or(ErrorKind::NoMessageFound)?;
+    let Following { messages, through } = get.following(store, &first, count);
+    Ok(MessageBatch {
+        message: message_json(&first, get.no_headers),
+        following: messages.iter().map(|it| message_json(it, get.no_headers)).collect(),
+        through: through.get(),
+    })
+}
+
+fn message_json(message: &StoredMessage, no_headers: bool) -> StoredMessageJson {
+    StoredMessageJson {
+        subject: String::from_utf8_lossy(message.subject()).into_owned(),
+        seq: message.sequence().get(),
+        hdrs: if no_headers { String::new() } else { BASE64.encode(message.header()) },
+        data: BASE64.encode(message.payload()),
+        time: message.timestamp(),
+    }
+}
+
+/// A response with stored messages, which waits until they are durable.
+fn read_response(
+    entry: &StreamEntry,
+    request: &Request<'_>,
+    body: impl serde::Serialize,
+) -> Served {
+    let response = ApiResponse { is_counted: false, ..request.response(body) };
     let awaited = entry.stream.reads_await_sync().then_some(SyncTarget::Stream);
     Ok(Some(response.once_durable(awaited)))
 }

@@ -169,6 +169,42 @@ fn check_batch(server: &mut TestServer, body: Value, mut left: u64, expected: &[
 }
 
 #[test]
+fn a_message_get_returns_the_following_messages_of_its_subject_within_bounds() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "Q", "subjects": ["q.*"], "storage": storage, "retention": "workqueue"
+        }));
+        for subject in ["q.a", "q.b", "q.a", "q.a", "q.b"] {
+            server.publish(subject, "job");
+        }
+        for _ in 0..3 {
+            server.publish("q.large", &"x".repeat(200_000));
+        }
+        let mut get = |count: &str, body: Value| -> Value {
+            let fields = [("Nats-Get-Following", count)];
+            let reply = server.request_with("$JS.API.STREAM.MSG.GET.Q", &fields, &body.to_string());
+            serde_json::from_str(&reply.body).unwrap()
+        };
+        for (count, filter, up_to, following, through) in [
+            ("9", "q.a", 0, &[3, 4][..], 8),
+            ("1", "q.a", 0, &[3], 3),
+            ("9", "q.*", 3, &[2, 3], 3),
+            ("9", "q.large", 0, &[7], 7),
+        ] {
+            let reply = get(count, json!({"seq": 1, "next_by_subj": filter, "up_to_seq": up_to}));
+            let found = reply["following"].as_array().unwrap().iter();
+            let found: Vec<u64> = found.map(|it| it["seq"].as_u64().unwrap()).collect();
+            assert_eq!((&found[..], reply["through"].as_u64()), (following, Some(through)));
+        }
+
+        // The permissions have checked only the subject of the request.
+        assert_eq!(code(&get("9", json!({"last_by_subj": "q.a"}))), 10003);
+        assert_eq!(code(&get("many", json!({"next_by_subj": "q.a"}))), 10003);
+        assert_eq!(server.messages("Q"), 8);
+    });
+}
+
+#[test]
 fn batches_are_got_directly_with_what_is_left() {
     both(|server, storage| {
         server.stream(json!({"name": "TEST", "subjects": ["foo.*"], "storage": storage}));
