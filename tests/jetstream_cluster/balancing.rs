@@ -60,4 +60,5 @@ fn three_servers_become_five_although_the_meta_leader_is_killed() {
         workload.wait_until_current(&cluster);
         workload.check(&cluster);
     }
+    cluster.wait_for_no_problems(4);
 }

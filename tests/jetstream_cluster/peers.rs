@@ -215,6 +215,7 @@ fn the_system_account_moves_a_single_replica_and_evacuates_a_server() {
     client.api_ok("STREAM.PEER.EVACUATE.T", json!({ "peer": name(rest[0]) }));
     cluster.settled_on("T", |peers| peers.len() == 3 && !peers.contains(&rest[0]));
     assert_eq!(client.api_ok("STREAM.INFO.T", Value::Null)["state"]["messages"], 1);
+    cluster.wait_for_no_problems(0);
 }
 
 /// A stream with a dead peer stays writable, and its consumers move with it.

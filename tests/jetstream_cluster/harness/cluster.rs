@@ -530,6 +530,12 @@ impl Cluster {
         })
     }
 
+    /// Waits until the status page of server `n` lists no problem in the whole cluster.
+    #[track_caller]
+    pub fn wait_for_no_problems(&self, n: usize) {
+        self.wait_for_monitor(n, "/statusz?list=problems", json!({ "problems": { "total": 0 } }));
+    }
+
     /// The servers in the `cluster` object of an info, sorted.
     pub fn peers_in(&self, info: &Value) -> Vec<usize> {
         let replicas = info["cluster"]["replicas"].as_array().into_iter().flatten();

@@ -419,7 +419,10 @@ impl ClusterView<'_> {
 
     /// The members of a stream's group that this server knows to be behind, itself included.
     fn peers_behind(&self, id: GroupId, raft: &Raft) -> Vec<PeerId> {
-        let followers = raft.replicas().into_iter().filter(|follower| {
+        // A leader also keeps the progress of peers that have left the group.
+        let members =
+            raft.replicas().into_iter().filter(|it| raft.members().peers.contains(&it.peer));
+        let followers = members.filter(|follower| {
             follower.lag >= BEHIND.0
                 || (follower.lag > 0 && follower.last_seen + BEHIND.1 < self.time)
                 || self.assets.replicas().catch_up_lag(id, follower.peer).is_some()
