@@ -2,12 +2,16 @@
 //!
 //! Each kind has a section of its name in docs/runbook.md.
 
+use crate::util::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Display};
 use std::time::Duration;
 
 /// The characters of a text that are kept. Clients and other servers choose parts of them.
 const MAX_TEXT_CHARS: usize = 400;
+
+/// How long a refusal or a drop counts, unless its cause is fixed.
+pub const REFUSAL_KEPT: Duration = Duration::from_secs(10 * 60);
 
 /// How bad a problem is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -125,16 +129,29 @@ kinds! {
     /// A stream refuses messages at its `max_msgs` or `max_bytes`.
     StreamLimit = "stream_limit", Critical, Account, 0, "Stream is at its limit",
         "Raise its limit, or consume or purge its messages.";
+    /// The `max_msgs` or `max_bytes` of a work queue removes jobs that nobody has acknowledged.
+    JobsDiscarded = "jobs_discarded", Critical, Account, 0, "Work queue discards jobs",
+        "Add workers, raise its limit, or set discard to new.";
+    /// The server refuses clients at its `max_connections`.
+    ConnectionLimit = "connection_limit", Critical, Operator, 0, "Server refuses connections",
+        "Close leaked connections, or raise max_connections.";
+    /// The server refuses clients at the connection limit of their account.
+    AccountConnectionLimit = "account_connection_limit", Critical, Account, 0,
+        "Account refuses connections",
+        "Close leaked connections, or have the account's limit raised.";
+    /// The last reload of the configuration has failed.
+    ReloadFailed = "reload_failed", Warning, Operator, 0, "Reload has failed",
+        "Correct the configuration, and reload it again.";
     /// A member of the meta group cannot be reached.
     ServerOffline = "server_offline", Warning, Operator, 4, "Server is offline",
         "Start it or mend its routes. If it is lost for good, remove it.";
     /// A server fails its readiness probe.
     ServerUnhealthy = "server_unhealthy", Warning, Operator, 10, "Server is not ready",
         "Read its /healthz?details=true. Restart no other server meanwhile.";
-    /// A replica of a stream is offline, behind or not placed.
+    /// A replica of a stream is behind, stopped or not placed.
     StreamDegraded = "stream_degraded", Warning, Operator, 4, "Stream lacks a replica",
         "Start or add a server. Restart no other server meanwhile.";
-    /// A configured gateway or leafnode remote is not connected.
+    /// A configured route, gateway or leafnode remote is not connected.
     LinkDown = "link_down", Warning, Operator, 4, "Link is down",
         "Start the other side, or mend what the server's log names.";
     /// A certificate of a port or remote expires soon.
@@ -152,6 +169,9 @@ kinds! {
     /// No stream stores a consumer's dead letters.
     DeadLettersStuck = "dead_letters_stuck", Warning, Account, 0, "Dead letters are stuck",
         "Create a stream for the dead-letter subject, or make room in it.";
+    /// Several messages in a row have reached a consumer's `max_deliver`.
+    MessagesExhausted = "messages_exhausted", Warning, Account, 0, "Consumer gives up messages",
+        "Fix its clients. Then publish the failed messages again.";
     /// A consumer is at its `max_ack_pending`, and acknowledgements are overdue.
     AckPendingFull = "ack_pending_full", Warning, Account, 4, "Consumer waits for acknowledgements",
         "Have its clients acknowledge or terminate the messages, or raise max_ack_pending.";
@@ -236,6 +256,26 @@ impl Finding {
     }
 }
 
+/// Counts the refusals or drops of one reason, and starts again after [`REFUSAL_KEPT`] without any.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RecentCount {
+    count: u64,
+    last: Timestamp,
+}
+
+impl RecentCount {
+    /// Counts events that have just happened.
+    pub fn add(&mut self, events: u64, now: Timestamp) {
+        self.count = self.get(now).saturating_add(events);
+        self.last = now;
+    }
+
+    /// Returns the count; 0 if the last event is too long ago.
+    pub fn get(&self, now: Timestamp) -> u64 {
+        if now.saturating_since(self.last) < REFUSAL_KEPT { self.count } else { 0 }
+    }
+}
+
 fn one_line(text: impl Display) -> String {
     let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
     text.to_string().chars().take(MAX_TEXT_CHARS).map(printable).collect()
@@ -244,6 +284,17 @@ fn one_line(text: impl Display) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_recent_count_starts_again_after_a_long_pause() {
+        let (mut count, mut now) = (RecentCount::default(), Timestamp::from_seconds(1));
+        for (pause, expected) in [(Duration::ZERO, 2), (REFUSAL_KEPT / 2, 4), (REFUSAL_KEPT, 2)] {
+            now = now.saturating_add(pause);
+            count.add(2, now);
+            assert_eq!(count.get(now), expected);
+        }
+        assert_eq!(count.get(now.saturating_add(REFUSAL_KEPT)), 0);
+    }
 
     #[test]
     fn a_foreign_text_is_cut_and_cannot_forge_a_log_line() {

@@ -206,6 +206,41 @@ groups:
           description: "Raise its limit, or consume or purge its messages."
           runbook: docs/runbook.md#stream_limit
 
+      - alert: NatsJobsDiscarded
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="jobs_discarded"})
+        labels: { severity: critical, owner: account }
+        annotations:
+          summary: "Work queue discards jobs: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Add workers, raise its limit, or set discard to new."
+          runbook: docs/runbook.md#jobs_discarded
+
+      - alert: NatsConnectionLimit
+        expr: gnatsd_problem_start_time_seconds{kind="connection_limit"}
+        for: 1m
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Server refuses connections: {{ $labels.server_name }}"
+          description: "Close leaked connections, or raise max_connections."
+          runbook: docs/runbook.md#connection_limit
+
+      - alert: NatsAccountConnectionLimit
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="account_connection_limit"})
+        for: 1m
+        labels: { severity: critical, owner: account }
+        annotations:
+          summary: "Account refuses connections: {{ $labels.account }}"
+          description: "Close leaked connections, or have the account's limit raised."
+          runbook: docs/runbook.md#account_connection_limit
+
+      - alert: NatsReloadFailed
+        expr: gnatsd_problem_start_time_seconds{kind="reload_failed"}
+        for: 5m
+        labels: { severity: warning, owner: operator }
+        annotations:
+          summary: "Reload has failed: {{ $labels.server_name }}"
+          description: "Correct the configuration, and reload it again."
+          runbook: docs/runbook.md#reload_failed
+
       - alert: NatsPeerOffline
         expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="server_offline"})
         for: 2m
@@ -284,6 +319,15 @@ groups:
           summary: "Dead letters are stuck: {{ $labels.account }} > {{ $labels.stream_name }} > {{ $labels.consumer_name }}"
           description: "Create a stream for the dead-letter subject, or make room in it."
           runbook: docs/runbook.md#dead_letters_stuck
+
+      - alert: NatsMessagesExhausted
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="messages_exhausted"})
+        for: 1m
+        labels: { severity: warning, owner: account }
+        annotations:
+          summary: "Consumer gives up messages: {{ $labels.account }} > {{ $labels.stream_name }} > {{ $labels.consumer_name }}"
+          description: "Fix its clients. Then publish the failed messages again."
+          runbook: docs/runbook.md#messages_exhausted
 
       - alert: NatsAckPendingFull
         expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="ack_pending_full"})

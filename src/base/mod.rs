@@ -20,5 +20,6 @@ pub mod ocsp;
 pub mod oidc;
 pub mod process;
 pub(crate) mod progress;
+pub(crate) mod runbook;
 pub(crate) mod thread_pool;
 pub mod tls;

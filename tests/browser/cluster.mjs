@@ -109,7 +109,10 @@ export async function checkCluster({ check, ensure, start, browser, dir }) {
   await check("a mirror without its origin is a problem that leads to the mirror's view", async () => {
     await api("STREAM.CREATE.COPY", { name: "COPY", mirror: { name: "GONE" } });
     await page.goto(`${origin}/#/`);
-    await shows("#problems li", /^Origin is unreachableCOPY.*stream not found.*runbook.md#origin_unreachable$/);
+    await shows("#problems li", /^Origin is unreachableCOPY.*stream not found.*Runbook$/);
+    const section = await page.$eval("#problems a[target]", (link) => link.href);
+    ensure(section === `${origin}/runbook#origin_unreachable`, section);
+    ensure((await (await fetch(section)).text()).includes('<h2 id="origin_unreachable">'), "the runbook lacks the section");
     await shows("#state", /^Degraded$/);
     await shows("#streams tbody tr", /^COPYmirror of GONE\|\$G\|DegradedOrigin is unreachable\|/);
     await click("#problems a", "COPY");
@@ -120,7 +123,7 @@ export async function checkCluster({ check, ensure, start, browser, dir }) {
   await check("with one server down the page says what is lost, and has no figures for it", async () => {
     await page.goto(`${origin}/#/`);
     servers[lost].server.kill("SIGKILL");
-    await shows("#problems li > div", /^Stream is unavailable<i&a=.*\nServer is offlines\d.*\nStream lacks a replicaORDERS.*$/);
+    await shows("#problems li", /^Server is offlines\d.*Affected: <i&a=.* \(unavailable\), ORDERS.*$/);
     await shows("#state", /^Critical$/);
     await shows("#servers tbody tr", new RegExp(`^${NAMES[lost]}\\|Unavailablecannot be reached(\\|unknown){8}$`, "m"));
     await shows("#streams tbody tr", /^<i&a=.*\|Unavailableno leader; s\d offline\|s\d(\|unknown){4}\nORDERS\|\$G\|Degradeds\d offline\|s0s1s2\|5,000\|/);

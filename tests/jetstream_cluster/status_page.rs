@@ -61,17 +61,17 @@ fn every_server_shows_the_leaders_figures_or_none() {
     assert!(refusal.contains("streams have no column \"colour\""), "{refusal}");
 
     cluster.kill(2);
-    let problems = json!([
-        { "kind": "stream_unavailable", "stream": "ALONE" },
-        { "kind": "server_offline", "item": "S2" },
-        { "kind": "stream_degraded", "stream": "S" },
+    let affected = json!([
+        { "stream": "ALONE", "unavailable": true },
+        { "stream": "S", "unavailable": false },
     ]);
+    let problems = json!([{ "kind": "server_offline", "item": "S2", "affected": affected }]);
     let lost = json!({ "state": "unavailable", "leader": null, "figures": null });
     let replicas = json!([{}, {}, { "name": "S2", "role": "offline" }]);
     let degraded = json!({ "state": "degraded", "reason": "S2 offline", "replicas": replicas });
     for n in 0..2 {
         let expected = json!({
-            "level": "critical", "problems": { "total": 3, "rows": problems },
+            "level": "critical", "problems": { "total": 1, "rows": problems },
             "totals": { "servers": 3, "servers_reporting": 2, "streams": 2, "streams_reporting": 1 },
             "servers": { "rows": [{ "state": "ok" }, { "state": "ok" }, lost] },
             "streams": { "rows": [lost, degraded] },

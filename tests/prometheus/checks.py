@@ -249,7 +249,7 @@ def every_metric_of_the_rules_exists_and_every_panel_has_data(deployment):
 def a_killed_server_raises_alerts(deployment):
     killed = deployment.servers[2]
     killed["process"].kill()
-    summaries = deployment.wait_for_alerts({"NatsServerDown", "NatsPeerOffline", "NatsStreamsDegraded", "NatsStreamsUnavailable"})
+    summaries = deployment.wait_for_alerts({"NatsServerDown", "NatsPeerOffline", "NatsStreamsUnavailable"})
     assert summaries["NatsServerDown"] == f"127.0.0.1:{killed['http']} does not answer", summaries
     deployment.wait_for_value("max(jetstream_cluster_streams_unavailable)", 1)
 

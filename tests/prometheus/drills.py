@@ -231,7 +231,11 @@ class Site:
             alert = first(self.alerts(), kind=kind)
 
             page = self.viewer.page()
-            first(page["problems"]["rows"], id=problem["id"])
+            # The page shows what an offline server takes away as part of that server's problem.
+            affected = [it for row in page["problems"]["rows"] for it in row.get("affected", [])]
+            place = {name: problem[name] for name in ("stream", "consumer") if name in problem}
+            if not (kind.endswith("_unavailable") and matching(affected, unavailable=True, **place)):
+                first(page["problems"]["rows"], id=problem["id"])
             if problem["owner"] == "account":
                 get(self.viewer.http, "/healthz")
 
@@ -307,7 +311,7 @@ def a_full_stream_does_not_blame_its_source(site, server):
     site.start()
     server.create()
     server.publish(3)
-    server.create("COPY", sources=[{"name": "S"}], max_msgs=1, discard="new")
+    server.create("COPY", sources=[{"name": "S"}], max_msgs=2, discard="new")
     site.expect("stream_limit", stream="COPY")
     # A wrong report about COPY would come before this one.
     server.create("LATER", mirror={"name": "NONE"})
@@ -549,7 +553,7 @@ def replica_differs(site, *servers):
     assert site.viewer.succeed("$JS.API.STREAM.MSG.GET.S", {"seq": 1})["message"]["data"] == "MQ=="
 
 
-@drill("server_offline", "stream_degraded", "stream_unavailable", "consumer_unavailable", servers=3, clustered=True)
+@drill("server_offline", "stream_unavailable", "consumer_unavailable", servers=3, clustered=True)
 def one_server_is_killed(site, *servers):
     site.start()
     site.viewer.create(num_replicas=3)
@@ -558,11 +562,104 @@ def one_server_is_killed(site, *servers):
     killed.create("ALONE", placement={"tags": [killed.name]})
     killed.kill()
     site.expect("server_offline", item=killed.name)
-    site.expect("stream_degraded", stream="S")
     site.expect("stream_unavailable", stream="ALONE")
     site.expect("consumer_unavailable", consumer="C")
+    site.wait_for("the page", lambda: [site.viewer.page()["problems"]], True, total=1)
+    site.wait_for("PROBLEMZ", lambda: site.viewer.problems("admin"), False, kind="stream_degraded")
     for kind in site.seen:
         site.follow(kind, killed)
+
+
+@drill(servers=4, clustered=True)
+def stream_degraded(site, server, other, lost, new):
+    """The leader kept reporting the replaced server."""
+    for each in (server, other, lost):
+        each.edit(f', "nats://127.0.0.1:{new.link}"', "")
+        each.start()
+    server.create(num_replicas=3)
+    lost.kill()
+    server.succeed("$JS.API.SERVER.REMOVE", {"peer": lost.name}, user="admin")
+    site.expect("stream_degraded", stream="S")
+    site.follow("stream_degraded", new)
+    server.publish(1)
+    for each in (server, other, new):
+        site.wait_for("PROBLEMZ", lambda: each.problems("admin"), False)
+
+
+@drill()
+def jobs_discarded(site, server):
+    site.start()
+    server.create(retention="workqueue", max_msgs=2)
+    server.publish(5)
+    assert site.expect("jobs_discarded", stream="S")["cause"].endswith(": 3.")
+    site.follow("jobs_discarded")
+
+
+def refuse_a_client(server):
+    """Opens connections until one is refused, and closes them."""
+    with ExitStack() as stack:
+        for _ in range(20):
+            connection = stack.enter_context(socket.create_connection(("127.0.0.1", server.client), timeout=20))
+            connection.sendall(b'CONNECT {"verbose":false,"user":"a","pass":"secret"}\r\nPING\r\n')
+            answer = next(line for line in connection.makefile() if not line.startswith("INFO"))
+            if "connections exceeded" in answer:
+                return
+    raise AssertionError("nothing is refused")
+
+
+@drill()
+def connection_limit(site, server):
+    server.add("max_connections: 5")
+    site.start()
+    eventually("a refusal", lambda: refuse_a_client(server))
+    site.expect("connection_limit")
+    assert "gnatsd_varz_refused_connections_server_limit" in get(server.http, "/metrics")
+    server.edit("max_connections: 5", "max_connections: 50")
+    site.follow("connection_limit")
+
+
+@drill()
+def account_connection_limit(site, server):
+    server.edit("A { jetstream", "A { limits { max_connections: 5 }, jetstream")
+    site.start()
+    refuse_a_client(server)
+    site.expect("account_connection_limit", account="A")
+    server.edit("max_connections: 5", "max_connections: 50")
+    site.follow("account_connection_limit")
+
+
+@drill()
+def reload_failed(site, server):
+    site.start()
+    server.add("no_such_option: 1")
+    server.reload()
+    site.expect("reload_failed")
+    server.edit("no_such_option: 1", "")
+    site.follow("reload_failed")
+
+
+@drill()
+def messages_exhausted(site, server):
+    site.start()
+    server.create()
+    server.create_consumer(max_deliver=1, ack_wait=10**8)
+    server.publish(3)
+    for _ in range(3):
+        server.request("$JS.API.CONSUMER.MSG.NEXT.S.C")
+    site.expect("messages_exhausted", consumer="C")
+    site.follow("messages_exhausted")
+    server.publish(1)
+    site.run("nats consumer next S C --ack")
+
+
+@drill("link_down", servers=2, clustered=True)
+def a_route_is_down_without_jetstream(site, server, other):
+    for each in (server, other):
+        each.edit("jetstream { store_dir", "# jetstream { store_dir")
+        each.edit('"nats://127.0.0.1', '"nats://localhost')
+    server.start()
+    site.expect("link_down", item=f"route localhost:{other.link}")
+    site.follow("link_down", other)
 
 
 @drill(servers=2, clustered=True)

@@ -64,6 +64,9 @@ impl Consumer {
 
         let target = AckTarget::parse(subject).unwrap_or_default();
         let is_ack = matches!(payload, b"" | b"+ACK" | b"+OK");
+        if is_ack || payload.starts_with(NEXT) {
+            self.exhausted_in_a_row = None;
+        }
         let is_confirmed = match payload {
             _ if is_ack => self.acknowledge(turn, target, true),
             PROGRESS => {

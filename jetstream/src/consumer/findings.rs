@@ -8,6 +8,8 @@ use std::time::Duration;
 /// A consumer with so many pending messages should deliver one within [`MAX_IDLE`].
 const LARGE_BACKLOG: u64 = 10_000;
 const MAX_IDLE: Duration = Duration::from_secs(60);
+/// So many exhausted messages in a row show a failing client rather than a bad message.
+const MIN_EXHAUSTED: u64 = 3;
 
 impl Consumer {
     /// Returns the numbers of pending, unacknowledged and redelivered messages; `None` on a
@@ -29,6 +31,14 @@ impl Consumer {
                 info.last_error, info.waiting
             );
             return Some(Finding::new(Kind::DeadLettersStuck, cause));
+        }
+        if let Some(count @ MIN_EXHAUSTED..) =
+            self.exhausted_in_a_row.as_ref().map(|it| it.get(now))
+        {
+            let cause = format!(
+                "{count} messages have reached max_deliver since the last acknowledgement."
+            );
+            return Some(Finding::new(Kind::MessagesExhausted, cause));
         }
         if pending == 0 || self.pause_remaining(now).is_some() {
             return None;

@@ -74,6 +74,7 @@ use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::run::filter_digest;
 use crate::consumer::store::state::ConsumerState;
 use crate::disk::DiskJob;
+use crate::problem::RecentCount;
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -215,6 +216,8 @@ pub struct Consumer {
     is_count_stale: bool,
     last_delivery: Option<Timestamp>,
     last_ack: Option<Timestamp>,
+    /// The messages that have reached `max_deliver` since a client last acknowledged a message.
+    exhausted_in_a_row: Option<Box<RecentCount>>,
 
     mode: Mode,
     pacing: Option<Box<Pacing>>,
@@ -317,6 +320,7 @@ impl Consumer {
             is_count_stale: false,
             last_delivery: None,
             last_ack: None,
+            exhausted_in_a_row: None,
             mode,
             pacing: None,
             ready: true,

@@ -190,6 +190,7 @@ impl Consumer {
         if self.progress.pending.contains_key(&stream) {
             let deliveries = self.progress.next_count(stream).saturating_sub(1);
             self.advise(Event::MaxDeliver { stream_seq: stream.get(), deliveries }, now);
+            self.exhausted_in_a_row.get_or_insert_default().add(1, now);
         }
     }
 

@@ -172,6 +172,20 @@ mod tests {
     }
 
     #[test]
+    fn discarding_is_a_problem_only_in_a_work_queue() {
+        for (retention, found) in [("workqueue", &[Kind::JobsDiscarded][..]), ("limits", &[][..])] {
+            let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
+            bench.create("S", &format!(r#","max_msgs":1,"retention":"{retention}""#));
+            assert!(bench.stores("S", "x"));
+            assert_eq!(kinds(&mut bench), []);
+            assert!(bench.stores("S", "x"));
+            assert_eq!(kinds(&mut bench), found);
+            bench.after(600);
+            assert_eq!(kinds(&mut bench), []);
+        }
+    }
+
+    #[test]
     fn a_full_disk_is_found_until_a_message_is_stored() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());

@@ -114,6 +114,7 @@ impl Stream {
             payload: &proposal.payload,
             ttl,
         };
+        let jobs_before = self.jobs_of_full_queue(size);
         let stored = match place {
             StorePosition::Next => self.store.store_message(message, now),
             StorePosition::At { sequence, timestamp } => self.store.store_raw_message(
@@ -142,6 +143,9 @@ impl Stream {
         let sequence = stored.sequence;
         self.last_sequence = sequence;
         self.record_message_id(actions.message_id, sequence, stored.timestamp);
+        if let Some(before) = jobs_before {
+            self.count_discarded_jobs(before, now);
+        }
         self.drain_store();
         self.outbox.stored(sequence, proposal.subject.clone());
 

@@ -6,16 +6,15 @@
 use super::Stream;
 use super::sourcing::names::short_hash;
 use crate::api::error::{ApiError, ErrorKind};
-use crate::config::StreamConfig;
-use crate::problem::{Finding, Kind};
+use crate::config::{RetentionPolicy, StreamConfig};
+use crate::problem::{Finding, Kind, REFUSAL_KEPT, RecentCount};
 use crate::store::error::StoreError;
+use crate::store::limits::Limits;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How long a refusal counts if no other message is published.
-const REFUSAL_KEPT: Duration = Duration::from_secs(10 * 60);
 /// How long a failed read or write counts. Clients that it holds up try again much sooner.
 const DISK_ERROR_KEPT: Duration = Duration::from_secs(2 * 60);
 /// How long damage counts: over a weekend, and until replicas have been compared again.
@@ -29,6 +28,8 @@ const LOSS_ACCEPTED: &str = "loss_accepted";
 #[derive(Default)]
 pub(super) struct Incidents {
     latest: Vec<Incident>,
+    /// The jobs that the limits of a work queue have removed.
+    discarded_jobs: RecentCount,
 }
 
 struct Incident {
@@ -98,6 +99,9 @@ impl Incidents {
         let limits = |config: &StreamConfig| (config.max_msgs, config.max_bytes, config.discard);
         let accepted = new.metadata.get(LOSS_ACCEPTED);
         let is_accepted = accepted.is_some() && accepted != old.metadata.get(LOSS_ACCEPTED);
+        if limits(old) != limits(new) {
+            self.discarded_jobs = RecentCount::default();
+        }
         self.latest.retain(|incident| match incident.finding.kind {
             Kind::StreamLimit => limits(old) == limits(new),
             Kind::MessagesLost | Kind::StreamEmptied => !is_accepted,
@@ -115,7 +119,12 @@ impl Incidents {
             let has_stored = incident.refused_after.is_some_and(|before| before != last);
             !has_stored && now.saturating_since(reported) < incident.kept
         });
-        self.latest.iter().map(|incident| incident.finding.clone()).collect()
+        let mut findings: Vec<_> = self.latest.iter().map(|it| it.finding.clone()).collect();
+        if let count @ 1.. = self.discarded_jobs.get(now) {
+            let cause = format!("Unacknowledged jobs removed to make room for new jobs: {count}.");
+            findings.push(Finding::new(Kind::JobsDiscarded, cause));
+        }
+        findings
     }
 }
 
@@ -174,6 +183,24 @@ impl Stream {
             self.incidents.insert(Finding::new(kind, loss.cause), left, None);
         }
         Ok(())
+    }
+
+    /// Returns the number of messages, if this server leads a work queue that must remove older
+    /// jobs to store `size` more bytes.
+    pub(super) fn jobs_of_full_queue(&self, size: u64) -> Option<u64> {
+        if self.config.retention != RetentionPolicy::WorkQueue || !self.leads() {
+            return None;
+        }
+        let (limits, state) = (Limits::of(&self.config), self.store.fast_state());
+        let is_full = (limits.messages > 0 && state.messages >= limits.messages)
+            || (limits.bytes > 0 && state.bytes.saturating_add(size) > limits.bytes);
+        is_full.then_some(state.messages)
+    }
+
+    /// Counts the jobs that a new job has displaced from a queue that had `before` jobs.
+    pub(super) fn count_discarded_jobs(&mut self, before: u64, now: Timestamp) {
+        let discarded = before.saturating_add(1).saturating_sub(self.store.fast_state().messages);
+        self.incidents.discarded_jobs.add(discarded, now);
     }
 
     /// Records what the store cannot read as lost, unless other replicas may have it.

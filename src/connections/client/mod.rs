@@ -209,6 +209,7 @@ impl Client {
 
     /// Sends the maximum connections error and closes the connection.
     pub fn refuse_over_limit(&mut self, io: &mut Io<'_>) {
+        self.shared.server.stats.refused_connections.count(None);
         self.send_error(io, "maximum connections exceeded");
         log_error!(self.shared, "maximum connections exceeded");
         self.close(io, ClosedState::MaxConnectionsExceeded);

@@ -5,6 +5,7 @@
 
 use super::upgrade::MAX_HEADERS;
 use crate::base::http::head::Headers;
+use crate::base::runbook;
 
 /// What a binary without the console says in its place.
 pub(crate) const NOT_BUILT: &str = "This binary was built without the console. Use a released \
@@ -13,6 +14,7 @@ pub(crate) const NOT_BUILT: &str = "This binary was built without the console. U
 /// The content security policy, one directive a line. The development server reads the same file.
 const POLICY: &str = include_str!("console-policy.txt");
 const TEXT: &str = "Content-Type: text/plain; charset=utf-8\r\n";
+const HTML: &str = "Content-Type: text/html; charset=utf-8\r\n";
 
 struct File {
     path: &'static str,
@@ -26,7 +28,7 @@ struct File {
 const FILES: &[File] = &[
     File {
         path: "/console",
-        headers: "Content-Type: text/html; charset=utf-8\r\n",
+        headers: HTML,
         body: include_bytes!(concat!(env!("OUT_DIR"), "/index.html")),
     },
     File {
@@ -70,6 +72,7 @@ fn respond_from(files: &[File], head: &[u8]) -> Option<Vec<u8>> {
         None if path == "/" => ("302 Found", "Location: console\r\n", b""),
         None if path == "/console/" => ("302 Found", "Location: ../console\r\n", b""),
         None if path == "/console" => ("501 Not Implemented", TEXT, NOT_BUILT.as_bytes()),
+        None if path == "/console/runbook" => ("200 OK", HTML, runbook::PAGE.as_bytes()),
         None if path.starts_with("/console/") || path == "/favicon.ico" => {
             ("404 Not Found", TEXT, b"Not Found\n")
         }
@@ -106,6 +109,7 @@ mod tests {
     fn only_plain_requests_for_the_console_are_answered() {
         for (line, headers, status) in [
             ("GET /console?a", "", Some("200")),
+            ("GET /console/runbook", "", Some("200")),
             ("GET /", "", Some("302")),
             ("GET /console/", "", Some("302")),
             ("GET /console/../Cargo.toml", "", Some("404")),

@@ -10,6 +10,7 @@ mod accounts;
 mod clients;
 mod lifetime;
 mod notice;
+pub(crate) mod refusals;
 mod settings;
 mod stats;
 

@@ -65,8 +65,16 @@ pub(super) fn reload_from(
         return Err("the server is shutting down".to_owned());
     }
 
+    let outcome = load().and_then(|new| switch_to(server, new));
+    server.services().monitor.problems.set_reload_failed(outcome.is_err());
+    if outcome.is_ok() {
+        server.core().stats.refused_connections.forget_recent();
+    }
+    outcome
+}
+
+fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), String> {
     let old = server.core().options();
-    let mut new = load()?;
     if !new.jetstream.enabled {
         // Keep this non-reloadable value for when JetStream is enabled again.
         new.jetstream.max_concurrent_io = old.jetstream.max_concurrent_io;

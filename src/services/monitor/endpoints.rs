@@ -11,6 +11,7 @@ use super::{
     varz,
 };
 use crate::base::http::query::Query;
+use crate::base::runbook;
 use crate::services::server::ServerServices;
 use parser::compat::json_write;
 use parser::compat::quote::quoted;
@@ -96,6 +97,7 @@ fn document(
             count(Counted::Healthz);
             health(server, query)
         }
+        "/runbook" => Ok(Response::html(runbook::PAGE.as_bytes().to_vec())),
         "/statusz" => statusz::statusz(server, query),
         "/ipqueuesz" => {
             let all = parameters::bool(query, "all")?;

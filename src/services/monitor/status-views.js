@@ -123,17 +123,26 @@ export function mergeProblems(problems) {
 
 // `hrefOf` returns the address of what a problem is about, if that has one.
 export function problemList(problems, hrefOf = () => null) {
-  const entry = (problem) => {
-    const { severity, title, server, account, stream, consumer, item, cause, detail, since, action, runbook } = problem;
+  const named = (place) => {
+    const { account, stream, consumer, item, server } = place;
     const names = account ? [(account !== "$G" || !stream) && account, stream, consumer] : [item || server];
     const name = names.filter(Boolean).join(" \u203a ");
-    const href = hrefOf(problem);
+    const href = hrefOf(place);
+    return href ? link(href, name) : name;
+  };
+  // The status page has its base path in the document. The console is at "console".
+  const runbook = `${document.body.dataset.base ?? "console"}/runbook`;
+  const entry = (problem) => {
+    const { severity, title, server, cause, detail, since, action, kind, affected = [] } = problem;
     const age = duration(Math.max((Date.now() - Date.parse(since)) / 1000, 1));
-    return html("li", { "data-kind": problem.kind },
-      html("div", {}, badge(title, LEVELS[severity][1]), html("b", {}, href ? link(href, name) : name),
+    return html("li", { "data-kind": kind },
+      html("div", {}, badge(title, LEVELS[severity][1]), html("b", {}, named(problem)),
         html("small", { title: since }, `${severity} for ${age}, seen by ${server}`)),
       html("p", {}, cause, Boolean(detail) && ` (${detail})`),
-      html("p", { class: "quiet" }, action, " ", html("code", {}, runbook)));
+      affected.length > 0 && html("p", {}, "Affected: ",
+        affected.flatMap((it, n) => [n > 0 && ", ", named(it), it.unavailable && " (unavailable)"])),
+      html("p", { class: "quiet" }, action, " ",
+        html("a", { href: `${runbook}#${encodeURIComponent(kind)}`, target: "_blank" }, "Runbook")));
   };
   return html("ul", { class: "problems" }, problems.map(entry));
 }

@@ -21,6 +21,7 @@ use crate::core::auth::oidc::OidcStats;
 use crate::core::delivery::Kind;
 use crate::core::events::feature_flags;
 use crate::core::server::KindCounters;
+use crate::core::server::refusals;
 use crate::services::server::ServerServices;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -191,6 +192,8 @@ document! {
             o.read_permissions.then(|| json!({"violations": violations})),
         #[serde(skip_serializing_if = "Option::is_none")]
         rate_limits: Option<Value> = (delays > 0).then(|| json!({"delays": delays})),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        refused_connections: Option<refusals::Totals> = stats.refused_connections.totals(),
         #[serde(skip_serializing_if = "Option::is_none")]
         oidc: Option<OidcStats> = server.core().authenticator().oidc().stats(),
         #[serde(skip_serializing_if = "Option::is_none")]

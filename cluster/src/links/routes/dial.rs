@@ -53,6 +53,8 @@ pub(super) struct Target {
     pub(super) remote: Option<String>,
     /// Set once the server was lost: the time until which it is redialed.
     looked_for: Option<Time>,
+    /// Whether the last failed dial found only this server at the address.
+    is_own: bool,
     attempt: Attempt,
 }
 
@@ -92,8 +94,15 @@ struct Attempt {
 impl Routes {
     pub(super) fn add_target(&mut self, endpoint: Endpoint, explicit: bool, gossip_mode: u8) {
         let attempt = Attempt::default();
-        let target =
-            Target { endpoint, explicit, gossip_mode, remote: None, looked_for: None, attempt };
+        let target = Target {
+            endpoint,
+            explicit,
+            gossip_mode,
+            remote: None,
+            looked_for: None,
+            is_own: false,
+            attempt,
+        };
         self.targets.insert(self.next_target, target);
         self.next_target += 1;
     }
@@ -149,6 +158,21 @@ impl Routes {
             self.joined_at = Some(Time::ZERO);
         }
         now < *self.joined_at.get_or_insert(now + MAX_JOINING)
+    }
+
+    /// Returns the addresses of the configured routes that have no connection to another server.
+    /// A route to this server itself needs no connection.
+    #[must_use]
+    pub fn unconnected(&self) -> Vec<String> {
+        let is_connected = |target: &Target| {
+            // The other server may have dialed this server.
+            self.remotes.iter().any(|(server_id, remote)| {
+                target.remote.as_ref() == Some(server_id)
+                    || target.endpoint.is_at(super::gossip::address(&remote.info))
+            })
+        };
+        let targets = self.targets.values().filter(|it| it.explicit && !it.is_own);
+        targets.filter(|it| !is_connected(it)).map(|it| it.endpoint.address.clone()).collect()
     }
 
     /// Connections that there should be and that this server can make.
@@ -241,6 +265,16 @@ impl Routes {
         self.dial_missing(now);
     }
 
+    /// Records that a dial was not made, because all addresses of its name are this server's.
+    pub fn dial_found_itself(&mut self, dial: &Dial, now: Time) {
+        self.dial_failed(dial, now);
+        if let Goal::Target(number) = dial.goal
+            && let Some(target) = self.targets.get_mut(&number)
+        {
+            target.is_own = true;
+        }
+    }
+
     /// Records a failed attempt and schedules the next.
     pub(super) fn attempt_failed(&mut self, dial: &Dial, now: Time) {
         let backoff = self.settings.connect_backoff;
@@ -252,7 +286,11 @@ impl Routes {
         let failures = attempt.failures;
 
         let Goal::Target(number) = dial.goal else { return };
-        let Some(target) = self.targets.get_mut(&number).filter(|t| !t.explicit) else { return };
+        let Some(target) = self.targets.get_mut(&number) else { return };
+        target.is_own = false;
+        if target.explicit {
+            return;
+        }
         let gives_up = match target.looked_for {
             None => failures > retries,
             Some(until) => {
@@ -331,6 +369,7 @@ impl Routes {
             self.targets.remove(&number);
             return;
         }
+        target.is_own = true;
         target.attempt.busy = false;
         target.attempt.failures += 1;
         target.attempt.not_before = now + pause(target.attempt.failures);

@@ -1,7 +1,8 @@
 //! The problems of a cluster: those that follow from the assignments and from which servers are
 //! online, and those that only a replica knows.
 //!
-//! Invariant: the consumers of a stream without a quorum are not reported besides it.
+//! Invariants: the consumers of a stream without a quorum are not reported besides it, and a stream
+//! that works without an offline server is counted in that server's finding.
 
 use super::info::ClusterView;
 use crate::meta::Assignments;
@@ -29,7 +30,10 @@ impl Availability {
         let offline = self.offline(&self.members);
         let unreachable = |peer: &PeerId| {
             let name = self.nodes.names(&[*peer]);
-            Finding::new(Kind::ServerOffline, "It cannot be reached.").with_item(name)
+            let streams =
+                self.assignments.all().filter(|it| it.assignment.group.peers.contains(peer));
+            let cause = format!("It cannot be reached. Affected streams: {}.", streams.count());
+            Finding::new(Kind::ServerOffline, cause).with_item(name)
         };
         let mut findings: Vec<Finding> = offline.iter().map(unreachable).collect();
 
@@ -58,14 +62,14 @@ impl Availability {
         let offline = self.offline(&group.peers);
         let placed = group.target(replicas).len();
         if !offline.is_empty() {
-            add(Kind::StreamDegraded, "", format!("Offline: {}.", self.nodes.names(&offline)));
             // A consumer's peers are among those of its stream.
             for consumer in stream.consumers.values() {
                 if let Some(cause) = self.lack_of_quorum(&consumer.group) {
                     add(Kind::ConsumerUnavailable, &consumer.name, cause);
                 }
             }
-        } else if placed < replicas {
+        }
+        if placed < replicas {
             add(Kind::StreamDegraded, "", format!("{placed} of {replicas} replicas are placed."));
         }
     }
@@ -150,6 +154,7 @@ fn replica_finding(view: ClusterView<'_>, id: StreamId) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::tests::balancing::{finish, grown};
     use crate::shard::tests::test_cluster::TestCluster;
     use serde_json::json;
 
@@ -178,6 +183,32 @@ mod tests {
         assert_eq!(cluster.awake_members(), 0);
 
         cluster.take_down(follower);
-        assert_eq!(cluster.findings(leader), [Kind::ServerOffline, Kind::StreamDegraded]);
+        assert_eq!(cluster.findings(leader), [Kind::ServerOffline]);
+    }
+
+    #[test]
+    fn the_leader_of_a_replicated_work_queue_reports_discarded_jobs() {
+        let config = json!({ "retention": "workqueue", "max_msgs": 2 });
+        let mut cluster = TestCluster::with_stream(config);
+        let leader = cluster.leading("S");
+        for (job, expected) in [("1", &[][..]), ("2", &[]), ("3", &[Kind::JobsDiscarded])] {
+            cluster.send("s.a", "", job);
+            assert_eq!(cluster.findings(leader), expected, "after job {job}");
+        }
+    }
+
+    /// A leader reported the peer that had left as behind, once the stream had further messages.
+    #[test]
+    fn no_stream_lacks_a_replica_after_balancing() {
+        let mut cluster = grown(4, 1);
+        cluster.call_as_system("META.BALANCE", json!({}));
+        assert!(finish(&mut cluster)[3] > 0, "nothing has moved");
+        for stream in ["T0", "T1", "T2", "T3"] {
+            cluster.publish(0, stream, "", "", "later");
+        }
+        cluster.seconds(30);
+        for server in 0..cluster.servers() {
+            assert!(!cluster.findings(server).contains(&Kind::StreamDegraded), "on {server}");
+        }
     }
 }

@@ -471,6 +471,7 @@ impl Stream {
             // The leader has looked at the limits.
             let time = committed.timestamp;
             let check = DiscardNewCheck::Skip;
+            let jobs_before = self.jobs_of_full_queue(self.stored_size(&proposal));
             let stored = match self.store.store_raw_message(message, sequence, time, check, now) {
                 Ok(stored) => stored,
                 Err(
@@ -496,6 +497,9 @@ impl Stream {
                 self.record_source_position(&header, stored.timestamp);
             }
             self.record_message_id(actions.message_id, sequence, stored.timestamp);
+            if let Some(before) = jobs_before {
+                self.count_discarded_jobs(before, now);
+            }
             self.drain_store();
             self.outbox.stored(sequence, proposal.subject.clone());
             if self.lacks_interest(&proposal.subject) {

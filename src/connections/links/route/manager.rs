@@ -422,6 +422,11 @@ impl Cluster {
         self.engine.lock().routes.peers().cloned().collect()
     }
 
+    /// The addresses of the configured routes that are down.
+    pub fn unconnected(&self) -> Vec<String> {
+        self.engine.lock().routes.unconnected()
+    }
+
     /// Runs the engine's timers until [`Cluster::stop`].
     pub fn run_timers(&self, server: &Arc<ServerConnections>) {
         loop {
@@ -500,7 +505,10 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
             let reported = error != DialError::OnlyItself
                 && is_reported(&server.core().options(), attempt, wanted.again);
             server.core().log.at_level(if reported { Level::Error } else { Level::Debug }, text);
-            cluster.with(server, |routes, now| routes.dial_failed(&wanted, now));
+            cluster.with(server, |routes, now| match error {
+                DialError::OnlyItself => routes.dial_found_itself(&wanted, now),
+                _ => routes.dial_failed(&wanted, now),
+            });
         }
     }
 }

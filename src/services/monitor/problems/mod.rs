@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use survey::Survey;
 use tracker::Tracker;
@@ -51,6 +52,18 @@ pub(crate) struct Problem {
     pub since: Timestamp,
     action: String,
     runbook: String,
+    /// Only on the status page: the first streams and consumers that an offline server affects.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub affected: Vec<Affected>,
+}
+
+/// A stream or consumer with a replica on an offline server.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Affected {
+    #[serde(flatten)]
+    pub place: Location,
+    /// False if its other replicas still serve it.
+    pub unavailable: bool,
 }
 
 impl Problem {
@@ -61,6 +74,8 @@ impl Problem {
         let is_shared = match kind {
             Kind::NoMetaLeader | Kind::ServerOffline => true,
             Kind::ReplicaDiffers | Kind::StoreFailed => false,
+            // All other servers miss the route to a dead server.
+            Kind::LinkDown if item.starts_with("route ") => true,
             _ => !account.is_empty(),
         };
         let reporter = if is_shared { "" } else { server };
@@ -78,6 +93,7 @@ impl Problem {
             since,
             action: description.action.to_owned(),
             runbook: format!("docs/runbook.md#{}", description.name),
+            affected: Vec::new(),
         }
     }
 
@@ -131,11 +147,19 @@ impl Report {
 
 /// Hands the latest report to other threads.
 #[derive(Default)]
-pub(crate) struct Problems(Mutex<Arc<Report>>);
+pub(crate) struct Problems {
+    latest: Mutex<Arc<Report>>,
+    has_reload_failed: AtomicBool,
+}
 
 impl Problems {
     pub(crate) fn latest(&self) -> Arc<Report> {
-        self.0.lock().clone()
+        self.latest.lock().clone()
+    }
+
+    /// Records the outcome of a reload, for the next survey.
+    pub(crate) fn set_reload_failed(&self, has_failed: bool) {
+        self.has_reload_failed.store(has_failed, Ordering::Relaxed);
     }
 }
 
@@ -158,7 +182,7 @@ pub(crate) fn watch(server: &ServerServices) {
         let report =
             Arc::new(Report { problems: tracker.problems(), top, has_silent_shard: !is_complete });
         // The previous report may be large, and is freed after the lock is released.
-        let _previous = std::mem::replace(&mut *server.monitor.problems.0.lock(), report);
+        let _previous = std::mem::replace(&mut *server.monitor.problems.latest.lock(), report);
 
         let assets = u32::try_from(assets).unwrap_or(u32::MAX);
         pause = PAUSE_PER_ASSET.saturating_mul(assets).clamp(MIN_PAUSE, MAX_PAUSE);

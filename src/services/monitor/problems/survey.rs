@@ -6,6 +6,7 @@ use crate::services::monitor::jetstream::running;
 use crate::services::server::ServerServices;
 use jetstream::problem::{Finding, Kind};
 use jetstream::shard::{Inspection, TopConsumers};
+use std::sync::atomic::Ordering;
 
 /// What is wrong at one moment.
 #[derive(Default)]
@@ -25,6 +26,7 @@ impl Survey {
         let findings = server.monitor.certificates.findings(&server.core().options());
         let mut survey = Survey { findings, is_complete: true, ..Survey::default() };
         survey.add_links(server);
+        survey.add_refusals(server);
         if !server.core().options().jetstream.enabled {
             return survey;
         }
@@ -70,11 +72,33 @@ impl Survey {
         }
     }
 
+    fn add_refusals(&mut self, server: &ServerServices) {
+        for (account, count) in server.core().stats.refused_connections.recent() {
+            let cause = format!("Clients refused at max_connections: {count}.");
+            self.findings.push(match account {
+                None => Finding::new(Kind::ConnectionLimit, cause),
+                Some(name) => Finding::new(Kind::AccountConnectionLimit, cause).of([&name, "", ""]),
+            });
+        }
+        if server.monitor.problems.has_reload_failed.load(Ordering::Relaxed) {
+            // The error may quote a secret of the file, and the status page has no login.
+            let cause = "The server still runs with its previous configuration.";
+            self.findings.push(Finding::new(Kind::ReloadFailed, cause));
+        }
+    }
+
     fn add_links(&mut self, server: &ServerServices) {
         let down = |link: String| {
             Finding::new(Kind::LinkDown, "The link is not connected, or its peer does not respond.")
                 .with_item(link)
         };
+        // With JetStream, the meta group reports the same outage as an offline server.
+        if let Some(cluster) = server.connections().cluster()
+            && !server.core().options().jetstream.enabled
+        {
+            let addresses = cluster.unconnected().into_iter();
+            self.findings.extend(addresses.map(|address| down(format!("route {address}"))));
+        }
         if let Some(gateways) = server.connections().gateways() {
             let options = server.core().options();
             let names = options.gateway.remotes.iter().map(|remote| &remote.name);

@@ -55,6 +55,13 @@ pub(super) struct AssetRow<F> {
 pub(super) type StreamRow = AssetRow<StreamFigures>;
 pub(super) type ConsumerRow = AssetRow<ConsumerFigures>;
 
+impl<F> AssetRow<F> {
+    /// The names of the offline servers that have a replica.
+    pub(super) fn offline_servers(&self) -> impl Iterator<Item = &str> {
+        self.replicas.iter().filter(|it| it.role == Role::Offline).map(|it| it.name.as_str())
+    }
+}
+
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct ReplicaRow {
     pub name: String,
@@ -256,6 +263,8 @@ impl<T> Evidence<'_, T> {
             let seen = leader.and_then(|it| it.group?.replicas.iter().find(|it| it.name == *name));
             let role = match seen {
                 _ if leader.is_some_and(|leader| leader.server == *name) => Role::Leader,
+                // A Go leader is slow to mark a dead peer as offline.
+                Some(seen) if !seen.current && is_offline(name) => Role::Offline,
                 Some(seen) => role_of(seen),
                 None if is_offline(name) => Role::Offline,
                 None => Role::Unknown,

@@ -3,18 +3,22 @@
 //! Go servers keep no list, and ours wait a moment before they report an outage. So the page adds
 //! what its rows show, and marks the rows that have problems.
 //!
-//! Invariant: a problem is listed once, however many servers report it.
+//! Invariants: a problem is listed once, however many servers report it, and the outages that an
+//! offline server causes are part of that server's problem.
 
 use super::Condition;
 use super::assets::{AssetRow, ConsumerRow, StreamRow};
 use super::gather::{Gathered, ServerReport};
 use super::links::LinkRow;
 use super::servers::ServerRow;
-use crate::services::monitor::problems::{Problem, ProblemList};
+use crate::services::monitor::problems::{Affected, Problem, ProblemList};
 use jetstream::problem::{Finding, Kind, Severity};
 use jetstream::util::time::Timestamp;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
+
+/// The most streams and consumers that the problem of an offline server names.
+const MAX_AFFECTED: usize = 20;
 
 /// The problems of one gathering.
 pub(super) struct ClusterProblems<'a> {
@@ -81,13 +85,13 @@ impl<'a> ClusterProblems<'a> {
                 Condition::Degraded => Kind::StreamDegraded,
                 _ => continue,
             };
-            self.add(self.own, finding(kind, &row.reason).of([&row.account, &row.stream, ""]));
+            self.add_asset(row, finding(kind, &row.reason).of([&row.account, &row.stream, ""]));
         }
 
         for row in consumers.iter().filter(|row| row.state == Condition::Unavailable) {
             if !unavailable.contains(&(&row.account, &row.stream)) {
                 let finding = finding(Kind::ConsumerUnavailable, &row.reason);
-                self.add(self.own, finding.of([&row.account, &row.stream, &row.name]));
+                self.add_asset(row, finding.of([&row.account, &row.stream, &row.name]));
             }
         }
 
@@ -97,6 +101,28 @@ impl<'a> ClusterProblems<'a> {
             let cause =
                 format!("Streams and consumers whose leaders have not reported: {unknown}.");
             self.add(self.own, Finding::new(Kind::FiguresMissing, cause));
+        }
+    }
+
+    /// Adds the finding about a stream or consumer to the problems of its offline servers, or else
+    /// as a problem of its own.
+    fn add_asset<F>(&mut self, row: &AssetRow<F>, finding: Finding) {
+        let id_of = |finding| Problem::new(finding, "", Timestamp::ZERO).id;
+        let unavailable = row.state == Condition::Unavailable;
+        let mut explained = 0;
+        for server in row.offline_servers() {
+            let id = id_of(Finding::new(Kind::ServerOffline, "").with_item(server));
+            if let Some(problem) = self.by_id.get_mut(&id) {
+                problem.affected.push(Affected { place: finding.place.clone(), unavailable });
+                explained += 1;
+            }
+        }
+
+        if explained == 0 {
+            self.add(self.own, finding);
+        } else if unavailable && 2 * explained >= row.replicas.len() {
+            // With a quorum of its servers online, a server's own report has another cause.
+            self.by_id.remove(&id_of(finding));
         }
     }
 
@@ -113,9 +139,28 @@ impl<'a> ClusterProblems<'a> {
     /// Returns the problems: the worst first, and of those the servers' own, which cause others.
     pub(super) fn finish(self) -> Vec<Problem> {
         let mut problems: Vec<Problem> = self.by_id.into_values().collect();
+        problems.iter_mut().for_each(summarize_affected);
         problems.sort_by_key(|it| (Reverse(it.severity), !it.place.account.is_empty()));
         problems
     }
+}
+
+/// Counts what an offline server affects, and keeps the worst names. An outage is critical.
+fn summarize_affected(problem: &mut Problem) {
+    if problem.affected.is_empty() {
+        return;
+    }
+    let unavailable = problem.affected.iter().filter(|it| it.unavailable).count();
+    let degraded = problem.affected.len() - unavailable;
+    problem.cause = format!(
+        "It cannot be reached. Unavailable streams and consumers: {unavailable}. Streams that work \
+         without its replica: {degraded}."
+    );
+    if unavailable > 0 {
+        problem.severity = Severity::Critical;
+    }
+    problem.affected.sort_by_key(|it| !it.unavailable);
+    problem.affected.truncate(MAX_AFFECTED);
 }
 
 /// What the report of a server that answers lacks.
