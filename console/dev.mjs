@@ -20,6 +20,10 @@ const FILES = new Map([
 export async function serve(websocketPort) {
   let built;
   const server = http.createServer(async (request, response) => {
+    if (request.url === "/console/runbook") {
+      const page = await fetch(`http://127.0.0.1:${websocketPort}${request.url}`);
+      return response.writeHead(page.status, { "Content-Type": "text/html" }).end(await page.text());
+    }
     if (!FILES.has(request.url)) return response.writeHead(404).end();
     const [name, type] = FILES.get(request.url);
     try {

@@ -42,6 +42,7 @@ export interface Source {
 
 export interface StreamInfo {
   config: StreamConfig;
+  ts: string;
   state: {
     messages: Int;
     bytes: Int;
@@ -155,6 +156,7 @@ interface Listed<T> {
   streams?: T[] | null;
   consumers?: T[] | null;
   missing?: string[];
+  offline?: Record<string, string>;
 }
 
 export const listStreams = (session: Session, selection: Selection) =>
@@ -171,11 +173,16 @@ async function list<Info extends { name?: string; config: Config }>(
   if (!search && !prefix) {
     try {
       const page = await session.api<Listed<Info>>(`${kind}.LIST`, scope, { offset });
-      const rows = (page.streams ?? page.consumers ?? [])
-        .slice(0, limit)
-        .map((info) => ({ name: info.name ?? info.config.name, info }));
-      const silent = (page.missing ?? []).map((name) => ({ name, trouble: "Its servers do not answer." }));
-      return { total: page.total, rows: [...silent, ...rows] };
+      // A name may be both among the infos and among the missing names.
+      const rows = new Map<string, Row<Info>>();
+      for (const name of page.missing ?? [])
+        rows.set(name, { name, trouble: page.offline?.[name] ?? "Its servers do not answer." });
+      for (const info of page.streams ?? page.consumers ?? []) {
+        const name = info.name ?? info.config.name;
+        rows.set(name, { ...rows.get(name), name, info });
+      }
+      const sorted = [...rows.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
+      return { total: page.total, rows: sorted.slice(0, limit) };
     } catch (error) {
       if (!(error instanceof Refusal)) throw error;
     }

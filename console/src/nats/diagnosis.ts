@@ -2,6 +2,7 @@
 import { count, localTime, many, nanos } from "../text/format";
 import { type ConsumerInfo, filtersOf, reads, startOf } from "./assets";
 import type { Stored } from "./message";
+import type { Unacked } from "./unacked";
 
 export type Tone = "good" | "warn" | "bad" | "plain";
 
@@ -15,7 +16,24 @@ export interface Verdict {
 /** A worker that fetches in batches has no pull waiting between them. After this long, it counts as gone. */
 const IDLE_MS = 10_000;
 
-export function diagnose(info: ConsumerInfo): Verdict {
+/** The count of redelivered messages includes the exhausted messages, unless `max_deliver` is 1. */
+export const showsExhausted = (info: ConsumerInfo) => info.num_redelivered > info.num_ack_pending;
+
+/** Says how a consumer is doing. Failed messages outweigh every state in which it otherwise works. */
+export function diagnose(info: ConsumerInfo, hasExhausted = showsExhausted(info)): Verdict {
+  const verdict = diagnoseFlow(info);
+  if (!hasExhausted) return verdict;
+  const failed = "It has given up messages that reached its delivery limit.";
+  if (verdict.tone === "bad" || info.paused) return { ...verdict, why: `${verdict.why} ${failed}` };
+  return {
+    label: "Failed messages",
+    tone: "bad",
+    why: `${failed} ${verdict.why}`,
+    advice: "They are listed under “Unacknowledged”.",
+  };
+}
+
+function diagnoseFlow(info: ConsumerInfo): Verdict {
   const { config, dead_letters: letters } = info;
   const backlog = many(info.num_pending, "message");
   const limit = config.max_ack_pending ?? -1;
@@ -106,13 +124,32 @@ export function diagnose(info: ConsumerInfo): Verdict {
   };
 }
 
-/** What a consumer's position says about a message. The API does not tell of single acknowledgements. */
-export function fate(info: ConsumerInfo, message: Stored): Verdict {
+/** Says in words why a message is unacknowledged. */
+export function describeUnacked({ state, deliveries = 0 }: Unacked): Verdict {
+  switch (state) {
+    case "exhausted":
+      return {
+        label: "Failed",
+        tone: "bad",
+        why: "It reached the delivery limit, and is not delivered again.",
+      };
+    case "held":
+      return { label: "Held", tone: "warn", why: "It waits for an earlier message of its subject." };
+    case "dead_letter":
+      return { label: "Failed", tone: "bad", why: "It waits until a stream has stored its dead letter." };
+    default:
+      return { label: "Unacknowledged", tone: "warn", why: `It was delivered ${many(deliveries, "time")}.` };
+  }
+}
+
+/** What has become of a message. `unacked` is `null` if the consumer does not list it, and absent if unknown. */
+export function fate(info: ConsumerInfo, message: Stored, unacked?: Unacked | null): Verdict {
+  if (unacked) return describeUnacked(unacked);
   const { config } = info;
   if (!reads(config, message.subject))
     return { label: "Not for it", tone: "plain", why: `It reads only ${filtersOf(config).join(", ")}` };
   if (message.sequence > info.delivered.stream_seq)
-    return { label: "Not delivered yet", tone: "warn", why: diagnose(info).why };
+    return { label: "Not delivered yet", tone: "warn", why: diagnoseFlow(info).why };
 
   const start = startOf(info);
   if (start && (message.sequence < start.sequence || Date.parse(message.time) < Date.parse(start.time ?? "")))
@@ -121,17 +158,13 @@ export function fate(info: ConsumerInfo, message: Stored): Verdict {
       tone: "warn",
       why: "It was set to start with later messages. To have this one processed, publish it again.",
     };
-  const doubt = start ? "" : ", or the consumer has started after it";
-  if (message.sequence > info.ack_floor.stream_seq && info.num_ack_pending > 0)
-    return {
-      label: "Delivered",
-      tone: "warn",
-      why: `It may still be unacknowledged${doubt}. ${diagnose(info).why}`,
-    };
-
+  if (config.ack_policy === "none")
+    return { label: "Passed", tone: "plain", why: "It has moved on, and takes no acknowledgements." };
+  if (unacked === undefined)
+    return { label: "Unknown", tone: "plain", why: "It has passed this message, which may have failed." };
   return {
-    label: "Passed",
+    label: "Finished",
     tone: "plain",
-    why: "It has moved on. Nothing records whether this message succeeded, failed or was skipped. If it was not processed, publish it again.",
+    why: "The message was acknowledged or terminated, or skipped by the consumer's start, a reset or an earlier filter.",
   };
 }

@@ -5,20 +5,36 @@ import type { Int } from "../text/json";
 import { ApiError, NO_MESSAGE, NoResponders, Refusal } from "./errors";
 import { type Stored, readHeaders } from "./message";
 import { type Session, jsonDraft, readReply } from "./session";
-import { pattern } from "./subjects";
+import { pattern, token } from "./subjects";
 
 interface Get {
   seq?: bigint;
+  up_to_seq?: bigint;
   start_time?: string;
   next_by_subj?: string;
   last_by_subj?: string;
 }
-interface Got {
-  message: { subject: string; seq: Int; time: string; hdrs?: string; data?: string };
+interface Encoded {
+  subject: string;
+  seq: Int;
+  time: string;
+  hdrs?: string;
+  data?: string;
 }
 
-/** How many neighbouring sequences are asked for at once. */
-const WINDOW = 16n;
+/** Neighbouring matches, oldest first. None is left out up to the sequence `through`. */
+interface Batch {
+  messages: Stored[];
+  through: bigint;
+}
+
+/** A walk begins with a batch for one page, and then asks for ever more, up to the server's bound. */
+const FIRST_BATCH = 32n;
+const MAX_BATCH = 4096n;
+/** How many batches a walk backwards requests at once. */
+const PARTS = 4n;
+/** Those batches may have several megabytes, which a slow link needs time for. */
+const BATCH_TIMEOUT_MS = 60_000;
 const DIRECT_HEADERS = /^Nats-(Stream|Subject|Sequence|Time-Stamp)$/;
 
 export class Reader {
@@ -50,88 +66,79 @@ export class Reader {
 
   /** The messages from a sequence on, oldest first. */
   async *forward(from = 1n): AsyncGenerator<Stored> {
-    for (let message; (message = await this.next(from));) {
-      yield message;
-      from = message.sequence + 1n;
-      if (this.filter !== ">") continue;
-      for (const neighbour of await this.#window(from, from + WINDOW - 1n)) {
-        yield neighbour;
-        from = neighbour.sequence + 1n;
-      }
+    for (let size = FIRST_BATCH; ; size = min(size * PARTS, MAX_BATCH)) {
+      const batch = await this.#getBatch({ seq: from, next_by_subj: this.filter }, size);
+      if (!batch) return;
+      yield* batch.messages;
+      from = batch.through + 1n;
     }
   }
 
   /**
    * The messages from a sequence down to `floor`, newest first. The API only looks forward, so this tries
-   * ever larger ranges and halves them: a gap costs requests in proportion to its logarithm.
+   * ever larger ranges, and divides those that do not fit one batch.
    */
   async *backward(from?: bigint, floor = 1n): AsyncGenerator<Stored> {
-    const first = await this.next(floor);
-    const last = first && (await this.last());
+    const [first, last] = await Promise.all([this.next(floor), this.last()]);
     if (!first || !last) return;
-    let high = from !== undefined && from < last.sequence ? from : last.sequence;
-    for (let span = WINDOW; high >= first.sequence; span *= 2n) {
+    let high = min(from ?? last.sequence, last.sequence);
+    for (let span = FIRST_BATCH; high >= first.sequence; span *= PARTS) {
       const low = high - span < first.sequence ? first.sequence : high - span + 1n;
-      yield* this.#descend(low, high);
+      for await (const messages of this.#descend(await this.#range(low, high), high)) yield* messages;
       high = low - 1n;
     }
   }
 
-  async *#descend(low: bigint, high: bigint): AsyncGenerator<Stored> {
-    if (high - low < WINDOW) return yield* (await this.#window(low, high)).reverse();
-    const first = await this.next(low);
-    if (!first || first.sequence > high) return;
-    const middle = (first.sequence + high) / 2n;
-    yield* this.#descend(middle + 1n, high);
-    yield* this.#descend(first.sequence + 1n, middle);
-    yield first;
+  /** The messages of a range that begins with `batch` and ends at `high`, newest first. */
+  async *#descend(batch: Batch, high: bigint): AsyncGenerator<Stored[]> {
+    const step = (high - batch.through + PARTS - 1n) / PARTS;
+    const ends: bigint[] = [];
+    for (let end = high; end > batch.through; end -= step) ends.push(end);
+    const parts = await Promise.all(
+      ends.map(async (end, n) => ({
+        end,
+        first: await this.#range((ends[n + 1] ?? batch.through) + 1n, end),
+      })),
+    );
+    for (const { first, end } of parts) yield* this.#descend(first, end);
+    yield batch.messages.reverse();
   }
 
-  /** The messages of a short range, oldest first. */
-  async #window(low: bigint, high: bigint): Promise<Stored[]> {
-    if (this.filter === ">") {
-      const gets = Array.from({ length: Number(high - low) + 1 }, (_, n) =>
-        this.#get({ seq: low + BigInt(n) }),
-      );
-      return (await Promise.all(gets)).filter((message) => message !== undefined);
-    }
-    const found = [];
-    while (low <= high) {
-      const message = await this.next(low);
-      if (!message || message.sequence > high) break;
-      found.push(message);
-      low = message.sequence + 1n;
-    }
-    return found;
+  /** The first batch of a range. */
+  async #range(low: bigint, high: bigint): Promise<Batch> {
+    const batch = await this.#getBatch({ seq: low, up_to_seq: high, next_by_subj: this.filter }, MAX_BATCH);
+    return batch && batch.through <= high ? batch : { messages: [], through: high };
   }
 
-  /** Asks the leader, or any replica if the login may only use direct gets. */
   async #get(request: Get): Promise<Stored | undefined> {
+    return (await this.#getBatch(request))?.messages[0];
+  }
+
+  /**
+   * Asks the leader, or any replica if the login may only use direct gets. Those and a Go server return one
+   * message, whatever number may follow.
+   */
+  async #getBatch(request: Get, following?: bigint): Promise<Batch | undefined> {
     pattern(this.filter);
+    const draft = jsonDraft(`$JS.API.STREAM.MSG.GET.${token(this.stream)}`, request);
+    if (following) draft.headers.push(["Nats-Get-Following", String(following)]);
     try {
-      const { message } = await this.session.api<Got>("STREAM.MSG.GET", [this.stream], request);
-      const data = fromBase64(message.data ?? "");
-      const headers = readHeaders(
-        decode(fromBase64(message.hdrs ?? ""))
-          .split("\r\n")
-          .slice(1),
+      const [reply] = await this.session.requests.send(
+        draft,
+        following ? { timeoutMs: BATCH_TIMEOUT_MS } : {},
       );
-      return {
-        subject: message.subject,
-        sequence: BigInt(message.seq),
-        time: message.time,
-        headers,
-        data,
-        size: data.length,
-      };
+      const got = readReply<{ message: Encoded; following?: Encoded[]; through?: Int }>(reply);
+      const messages = [got.message, ...(got.following ?? [])].map(decodeMessage);
+      return { messages, through: BigInt(got.through ?? got.message.seq) };
     } catch (error) {
       if (error instanceof ApiError && error.code === NO_MESSAGE) return undefined;
       if (!(error instanceof Refusal)) throw error;
-      return this.#getDirect(request).catch((second) => {
+      const message = await this.#getDirect({ ...request, up_to_seq: undefined }).catch((second) => {
         const isUnavailable =
           second instanceof NoResponders || (second instanceof Refusal && second.operation === "publish");
         throw isUnavailable ? error : second;
       });
+      return message && { messages: [message], through: message.sequence };
     }
   }
 
@@ -160,4 +167,12 @@ export class Reader {
       time: added("Time-Stamp"),
     };
   }
+}
+
+const min = (a: bigint, b: bigint) => (a < b ? a : b);
+
+function decodeMessage({ subject, seq, time, hdrs, data: payload = "" }: Encoded): Stored {
+  const data = fromBase64(payload);
+  const headers = hdrs ? readHeaders(decode(fromBase64(hdrs)).split("\r\n").slice(1)) : [];
+  return { subject, sequence: BigInt(seq), time, headers, data, size: data.length };
 }

@@ -2,9 +2,10 @@
 import { decode } from "../text/bytes";
 import { type Stored, abridged, writeHeaders } from "./message";
 
-const MAX_MESSAGES = 5000;
-const MAX_BYTES = 64 * 1024 * 1024;
 const MAX_MS = 5000;
+/** A scan that shows its progress, and that the user can stop, may take longer. */
+const MAX_WATCHED_MS = 30_000;
+const PROGRESS_MS = 200;
 
 export type Test = (message: Stored) => boolean | Promise<boolean>;
 
@@ -16,23 +17,33 @@ export interface Scan {
   next?: bigint;
 }
 
+export interface Watcher {
+  progress(examined: number): void;
+  isStopped(): boolean;
+}
+
 export async function scan(
   walk: AsyncIterable<Stored>,
   limit: number,
   signal: AbortSignal,
   test: Test = () => true,
+  watcher?: Watcher,
 ): Promise<Scan> {
-  const deadline = performance.now() + MAX_MS;
+  let reported = performance.now();
+  const deadline = reported + (watcher ? MAX_WATCHED_MS : MAX_MS);
   const found = [];
   let examined = 0;
-  let bytes = 0;
   for await (const message of walk) {
     signal.throwIfAborted();
-    const isSpent = examined >= MAX_MESSAGES || bytes >= MAX_BYTES || performance.now() > deadline;
+    const now = performance.now();
+    const isSpent = now > deadline || watcher?.isStopped();
     if (found.length >= limit || (isSpent && examined > 0))
       return { found, examined, next: message.sequence };
+    if (now > reported + PROGRESS_MS) {
+      reported = now;
+      watcher?.progress(examined);
+    }
     examined += 1;
-    bytes += message.size;
     if (await test(message)) found.push(abridged(message));
   }
   return { found, examined };

@@ -8,6 +8,9 @@ export function matches(filter: string, subject: string): boolean {
   return fits && wanted.every((it, n) => it === ">" || it === "*" || it === tokens[n]);
 }
 
+/** Whether a message on this subject is a command to the server, also if a stream stores it. */
+export const isReserved = (subject: string) => /^\$(JS|JSC|NRG|SYS)\./.test(subject);
+
 /** Checks a name from a link or a message, which must not widen or redirect the subject that it joins. */
 export function token(name: string): string {
   if (!/^[^ \t\r\n.*>]+$/.test(name))

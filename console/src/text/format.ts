@@ -62,14 +62,22 @@ export function writeQuantity(n: Int, units: Units): string {
   return `${BigInt(n) / factor} ${name}`.trim();
 }
 
+/** Reads `30s`, `1h30m`, `1.5 GiB` or `1GB`. As in the server's configuration, a GB is a GiB. */
 export function readQuantity(text: string, units: Units): bigint {
-  const [, digits, name] =
-    text
-      .trim()
-      .toLowerCase()
-      .match(/^(\d+) *([a-z]*)$/) ?? [];
-  const unit = units.find(([known]) => known.toLowerCase() === name);
-  if (digits && unit) return BigInt(digits) * unit[1];
   const names = units.map(([known]) => known).join(", ");
-  throw new Error(`“${text}” is not a whole number${names && ` with one of the units ${names}`}.`);
+  const invalid = new Error(`“${text}” is not a whole number${names && ` with one of the units ${names}`}.`);
+  const terms = text
+    .trim()
+    .toLowerCase()
+    .split(/(?<=[a-z]) *(?=\d)/);
+  let total = 0n;
+  for (const term of terms) {
+    const [, whole, fraction = "", name] = term.match(/^(\d+)(?:\.(\d+))? *([a-z]*)$/) ?? [];
+    const unit = units.find(([known]) =>
+      [known, known.replace("iB", "B")].some((it) => it.toLowerCase() === name),
+    );
+    if (!whole || !unit || (fraction && unit[1] === 1n)) throw invalid;
+    total += (BigInt(whole + fraction) * unit[1]) / 10n ** BigInt(fraction.length);
+  }
+  return total;
 }

@@ -3,8 +3,8 @@
 import { useState } from "preact/hooks";
 import type { Config } from "../nats/assets";
 import { asError } from "../nats/errors";
-import { visible } from "../text/format";
-import { parse, stringify } from "../text/json";
+import { BYTES, NANOS, type Units, visible, writeQuantity } from "../text/format";
+import { type Int, parse, stringify } from "../text/json";
 import { Input, Switch } from "./form";
 import { Card, Facts, Notice } from "./layout";
 import { Json } from "./payload";
@@ -71,6 +71,22 @@ interface Difference {
 
 const isObject = (value: unknown): value is object => value instanceof Object && !Array.isArray(value);
 
+/** The fields of streams and consumers that have a unit. */
+const UNITS: [RegExp, Units][] = [
+  [/^(max_bytes|max_msg_size)$/, BYTES],
+  [
+    /^(max_age|duplicate_window|subject_delete_marker_ttl|ack_wait|idle_heartbeat|inactive_threshold|max_expires|priority_timeout)$/,
+    NANOS,
+  ],
+];
+
+/** Writes a value exactly, and with the unit that the form would show. */
+function written(field: string, value: unknown): string {
+  const units = UNITS.find(([fields]) => fields.test(field))?.[1];
+  const text = stringify(value);
+  return units && /^[1-9]\d*$/.test(text) ? writeQuantity(value as Int, units) : text;
+}
+
 function differences(before: unknown, after: unknown, path: string[] = []): Difference[] {
   if (isObject(before) && isObject(after)) {
     const old = new Map(Object.entries(before));
@@ -79,7 +95,8 @@ function differences(before: unknown, after: unknown, path: string[] = []): Diff
       differences(old.get(key), fresh.get(key), [...path, key]),
     );
   }
-  const difference = { field: path.join("."), before: stringify(before), after: stringify(after) };
+  const field = path.join(".");
+  const difference = { field, before: written(field, before), after: written(field, after) };
   return difference.before === difference.after ? [] : [difference];
 }
 
@@ -92,7 +109,7 @@ export function ensureUnchanged(seen: Config, current: Config) {
     throw new Error(`Someone has changed ${fields.join(", ")} meanwhile. Close this and start again.`);
 }
 
-export function Diff({ title, before, after }: { title: string; before: Config; after: Config }) {
+function Diff({ title, before, after }: { title: string; before: Config; after: Config }) {
   return (
     <Card title={title}>
       <Table

@@ -17,9 +17,12 @@ interface Props<Row> {
   empty: ComponentChildren;
   /** Keeps focus with its row where rows move. */
   keyOf?: (row: Row) => string;
+  /** The titles of the columns that the address can name as its `sort`. */
+  sortable?: string[];
+  sort?: [title: string, direction: "ascending" | "descending"];
 }
 
-export function Table<Row>({ rows, columns, empty, keyOf }: Props<Row>) {
+export function Table<Row>({ rows, columns, empty, keyOf, sortable = [], sort }: Props<Row>) {
   if (rows.length === 0) return <Empty>{empty}</Empty>;
   const shown = (content: ComponentChildren) => (typeof content === "string" ? visible(content) : content);
   return (
@@ -28,7 +31,13 @@ export function Table<Row>({ rows, columns, empty, keyOf }: Props<Row>) {
         <thead>
           <tr>
             {columns.map(([title, , style]) => (
-              <th class={style}>{title}</th>
+              <th class={style} aria-sort={title === sort?.[0] ? sort[1] : undefined}>
+                {sortable.includes(title) ? (
+                  <a href={changed({ sort: title, offset: undefined })}>{title}</a>
+                ) : (
+                  title
+                )}
+              </th>
             ))}
           </tr>
         </thead>

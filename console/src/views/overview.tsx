@@ -5,11 +5,12 @@ import { Refusal } from "../nats/errors";
 import type { FromServer, Session } from "../nats/session";
 import { count, rate, size, sum } from "../text/format";
 import type { Int } from "../text/json";
-import { mergeProblems, problemList, update } from "../text/status";
+import { problemList, update } from "../text/status";
 import { Chart } from "../ui/chart";
 import { Card, Empty, Link, Tile, Title, Usage } from "../ui/layout";
 import { Loaded, useQuery } from "../ui/query";
 import { address } from "../ui/route";
+import { type Problem, loadProblems } from "./problems";
 import { ConsumerTable } from "./consumers/list";
 import { STATZ, type Statz, ofClients } from "./system/accounts";
 
@@ -28,6 +29,7 @@ export function Overview() {
     <>
       <Title name="Overview" />
       <Limits />
+      <Problems />
       <div class="split">
         <div class="view">
           <Loaded query={traffic}>
@@ -56,7 +58,6 @@ export function Overview() {
           </Loaded>
         </div>
       </div>
-      <Problems />
       {sample && (
         <Card title={`Consumers furthest behind${part}`}>
           <Loaded query={backlog}>
@@ -167,17 +168,6 @@ async function loadBacklog(session: Session) {
     consumers,
     isPartial: infos.length < streams.total || consumers.length < sum(infos, (it) => it.state.consumer_count),
   };
-}
-
-interface Problem {
-  stream?: string;
-  consumer?: string;
-}
-
-async function loadProblems(session: Session): Promise<Problem[]> {
-  const replies = await session.askAll<{ problems?: Problem[] }>(STATZ, { problems: true });
-  if (!replies.some(({ data }) => data.problems)) throw new Error("No server reports on problems.");
-  return mergeProblems(replies.flatMap(({ data }) => data.problems ?? []));
 }
 
 function Problems() {

@@ -19,12 +19,19 @@ export default {
     await user.click("Dead letters");
     await user.sees(/no exchange rate for CHF\|\{"order":1042/);
     await user.inspect("dead-letters");
-    await app.consumer("ORDERS", "everything");
     await user.click("Replay");
-    await user.sees(/would get it a second time: everything\./);
+    await user.sees(/will get it a second time: analytics, shipping-eu\./);
     await user.click("Cancel");
-    await app.api("CONSUMER.DELETE.ORDERS.everything");
+
+    // The application declares a retry subject for billing, so no other consumer is disturbed.
+    const { config: stream } = await app.api("STREAM.INFO.ORDERS");
+    await app.api("STREAM.UPDATE.ORDERS", { ...stream, subjects: ["orders.>", "retry.ORDERS.>"] });
+    await app.consumer("ORDERS", "billing", {
+      filter_subjects: ["orders.>", "retry.ORDERS.billing.>"],
+      metadata: { dead_letter_subject: "dead.billing" },
+    });
     await user.click("Replay");
+    await user.sees(/on the subject retry\.ORDERS\.billing\.orders\.eu/);
     await user.inspect("replay");
     await user.submit("Replay");
     await user.sees(/No dead letters/);
@@ -123,7 +130,7 @@ export default {
     await eventually(() => app.api("STREAM.MSG.GET.DEAD", { last_by_subj: "dead.mover" }));
     await user.go("consumer", { stream: "MOVED", consumer: "mover", tab: "dead-letters" });
     await user.click("Replay");
-    await user.sees(/MOVED would transform/);
+    await user.sees(/MOVED does not acknowledge messages that are published to eu.moved.a/);
     await user.click("×");
 
     await user.click("Edit");

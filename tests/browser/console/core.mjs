@@ -9,6 +9,9 @@ export default {
     await user.sees(/\d\d[\d.]*\/s in/);
     await user.sees(/118 waiting\s*2 unacknowledged/);
     await user.sees(/shipping-eu/, ".problems");
+    const section = await user.page.$eval('[data-kind="ack_pending_full"] a[target]', (link) => link.href);
+    assert.equal(section, `${user.url}/runbook#ack_pending_full`);
+    assert.match(await (await fetch(section)).text(), /<h2 id="ack_pending_full">/);
     await user.inspect("overview");
     clearInterval(traffic);
   },

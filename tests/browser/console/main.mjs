@@ -4,6 +4,7 @@ import puppeteer from "puppeteer-core";
 import buckets from "./buckets.mjs";
 import consumers from "./consumers.mjs";
 import core from "./core.mjs";
+import failures from "./failures.mjs";
 import safety from "./safety.mjs";
 import scale from "./scale.mjs";
 import { dir } from "./servers.mjs";
@@ -29,6 +30,7 @@ let failed = 0;
 
 for (const [name, check] of Object.entries({
   ...consumers,
+  ...failures,
   ...streams,
   ...buckets,
   ...core,

@@ -10,7 +10,7 @@ export default {
     await user.click("New stream");
     await user.fill({ Name: "RETURNS", Subjects: "returns.>", "Size limit": "lots" });
     await user.sees(/“lots” is not a whole number/);
-    await user.fill({ "Size limit": "1 MiB" });
+    await user.fill({ "Size limit": "1MB" });
     await user.inspect("stream-new");
     const create = await user.command();
     await user.submit("Create");
@@ -31,7 +31,9 @@ export default {
     await user.sees(/"team": "care"/);
     await user.inspect("configuration");
     await user.click("Edit");
-    await user.fill({ "Message limit": "10" });
+    await user.fill({ "Size limit": "1.5GB", "Age limit": "1h30m" });
+    await user.sees(/max_bytes\|1 MiB\|1536 MiB\nmax_age\|0\|90 m/, "dialog tbody");
+    await user.fill({ "Size limit": "1 MiB", "Age limit": "", "Message limit": "10" });
     await user.sees(/^max_msgs\|-1\|10$/, "dialog tbody tr");
     await user.inspect("stream-edit");
     const edit = await user.command();
@@ -60,7 +62,10 @@ export default {
     await app.stream("ARCHIVE", { mirror: { name: "ORDERS" }, num_replicas: 3 });
     await app.stream("REPORTS", { sources: [{ name: "ORDERS" }, { name: "LEGACY" }] });
     await user.go("streams");
-    await user.sees(/ARCHIVE\|mirror of ORDERS/);
+    await user.sees(/ARCHIVE\|OK\|mirror of ORDERS.*\|0\/s\|/);
+    await user.sees(/REPORTS\|Origin is unreachable\|/);
+    await user.click("Consumers");
+    await user.sees(/^ORDERS\n/, SEQUENCES);
     await user.inspect("streams");
     await user.go("stream", { stream: "ORDERS", tab: "subjects" });
     await user.sees(/orders.eu\|48\norders.us\|12/);
@@ -78,7 +83,7 @@ export default {
     await eventually(async () => assert.notEqual((await leader()) ?? before, before));
   },
 
-  async "messages are paged by subject, sequence and time"({ user, app }) {
+  async "messages are paged by subject, sequence and time"({ user, app, servers }) {
     await user.go("stream", { stream: "ORDERS", subject: "orders.*" });
     await user.sees(/^#60\n[^]*#36$/, SEQUENCES);
     await user.inspect("messages");
@@ -93,11 +98,16 @@ export default {
     await app.ask("sparse.rare", "<1>");
     for (let n = 2; n < 6000; n++) app.publish(rare.includes(n) ? "sparse.rare" : "sparse.common", `<${n}>`);
     await app.ask("sparse.common");
+    // The header that asks for a batch must also reach a leader on another server.
+    for (const server of servers) {
+      const get = `nats request '$JS.API.STREAM.MSG.GET.SPARSE' '{"next_by_subj":">"}' -H Nats-Get-Following:2`;
+      assert.match(await server.shell(get), /"through":3/);
+    }
     await user.go("stream", { stream: "SPARSE", subject: "sparse.rare" });
     await user.sees(new RegExp(`^#${rare.join("\n#")}$`), SEQUENCES);
     const since = new Date().toISOString();
     await user.go("stream", { stream: "SPARSE", q: "<1>" });
-    await user.sees(/Nothing so far[^]*stopped at sequence \d+[^]*Search further/);
+    assert.deepEqual(await user.searchToTheEnd(), { examined: 6000, found: ["#1"] });
     await app.ask("sparse.late");
     await user.go("stream", { stream: "SPARSE", since });
     await user.sees(/^#6001$/, SEQUENCES);

@@ -115,6 +115,24 @@ export class User {
     await this.#drawn();
   }
 
+  /** Follows a search through all its steps, of which a slow machine needs several. */
+  async searchToTheEnd() {
+    const total = { examined: 0, found: [] };
+    for (let previous; ; await this.click("Search further")) {
+      const ended = (previous) => {
+        const match = document.body.innerText.match(
+          /Searched ([\d,]+), (to the end|and stopped at sequence \d+)/,
+        );
+        return match && match[2] !== previous && [...match];
+      };
+      const step = await (await this.page.waitForFunction(ended, { polling: 100 }, previous)).jsonValue();
+      previous = step[2];
+      total.examined += Number(step[1].replaceAll(",", ""));
+      total.found.push(...((await this.read("tbody td:first-child")).match(/#\d+/g) ?? []));
+      if (previous === "to the end") return total;
+    }
+  }
+
   async choose(path) {
     await (await this.page.waitForSelector("input[type=file]")).uploadFile(path);
   }

@@ -85,7 +85,7 @@ export function CreateConsumer({ stream }: { stream: string }) {
   );
 }
 
-export async function updateConsumer(session: Session, info: ConsumerInfo, config: Config) {
+async function updateConsumer(session: Session, info: ConsumerInfo, config: Config) {
   ensureUnchanged(info.config, (await consumerInfo(session, info.stream_name, info.name)).config);
   await saveConsumer(session, info.stream_name, { ...config, name: info.name }, "update");
 }

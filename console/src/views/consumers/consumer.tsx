@@ -1,5 +1,4 @@
 import { type ConsumerInfo, consumerInfo, filtersOf, startOf } from "../../nats/assets";
-import { diagnose } from "../../nats/diagnosis";
 import { Reader } from "../../nats/reader";
 import type { Session } from "../../nats/session";
 import { ago, count, many, visible } from "../../text/format";
@@ -14,6 +13,8 @@ import { messageColumns } from "../messages/list";
 import { Replicas } from "../streams/replication";
 import { CONSUMER_SETTINGS, DeleteConsumer, EditConsumer, Pause, Reset, Resume } from "./changes";
 import { DeadLetters } from "./dead-letters";
+import { useDiagnosis } from "./list";
+import { UnackedMessages } from "./unacked";
 
 export function Consumer() {
   const stream = parameter("stream");
@@ -78,6 +79,7 @@ export function Consumer() {
                     </div>
                   </>
                 ),
+                Unacknowledged: <UnackedMessages info={info} />,
                 "Dead letters": <DeadLetters info={info} />,
                 Configuration: <Configuration config={info.config} settings={CONSUMER_SETTINGS} />,
               }}
@@ -90,7 +92,7 @@ export function Consumer() {
 }
 
 function Summary({ info }: { info: ConsumerInfo }) {
-  const { label, tone, why, advice = "" } = diagnose(info);
+  const { label, tone, why, advice = "" } = useDiagnosis(info);
   return (
     <>
       <Notice tone={tone}>

@@ -1,13 +1,23 @@
-import type { ConsumerInfo } from "../../nats/assets";
-import { deadLetterSubject, isLetterOf, originOf, planReplay, streamOf } from "../../nats/dead-letters";
+import { useState } from "preact/hooks";
+import { type ConsumerInfo, infosOf, listConsumers, reads } from "../../nats/assets";
+import {
+  deadLetterSubject,
+  isLetterOf,
+  loadTarget,
+  originOf,
+  replay,
+  replayDraft,
+  streamOf,
+} from "../../nats/dead-letters";
 import { asError } from "../../nats/errors";
-import type { Stored } from "../../nats/message";
+import type { Draft, Stored } from "../../nats/message";
 import { Reader } from "../../nats/reader";
+import { contains } from "../../nats/scan";
 import type { Session } from "../../nats/session";
-import { nats, withConfig, withMessage } from "../../text/command";
-import { localTime, many, visible } from "../../text/format";
+import { nats, withMessage } from "../../text/command";
+import { count, localTime, many, visible } from "../../text/format";
 import { Action, Change } from "../../ui/change";
-import { Diff } from "../../ui/editor";
+import { useShell } from "../../ui/context";
 import { Filters } from "../../ui/form";
 import { Card, Empty, Notice } from "../../ui/layout";
 import { preview } from "../../ui/payload";
@@ -15,8 +25,9 @@ import { Loaded, ONCE, useQuery } from "../../ui/query";
 import { address, parameter } from "../../ui/route";
 import { MessageLink } from "../messages/list";
 import { Pages } from "../messages/pages";
-import { updateStream } from "../streams/changes";
-import { updateConsumer } from "./changes";
+
+/** The most dead letters of one replay, whose sequences the dialog holds. */
+const MAX_REPLAYED = 10_000;
 
 export function DeadLetters({ info }: { info: ConsumerInfo }) {
   const subject = deadLetterSubject(info) ?? "";
@@ -32,111 +43,208 @@ export function DeadLetters({ info }: { info: ConsumerInfo }) {
     );
   return (
     <Card>
-      <Filters fields={{ q: { label: "Contains" } }} />
-      <Loaded query={query}>
-        {(stream) => (
-          <Pages
-            stream={stream}
-            filter={subject}
-            test={(it) => isLetterOf(info, it)}
-            empty="No dead letters."
-            columns={[
-              ["Letter", (it) => <MessageLink stream={stream} message={it} />],
-              ["Time", (it) => localTime(it.time)],
-              ["Why", (it) => originOf(it)?.why, "prose"],
-              ["Payload", preview, "payload"],
-              ["Action", (it) => <ReplayButton stream={stream} letter={it} />, "number"],
-            ]}
-          />
-        )}
-      </Loaded>
+      <Loaded query={query}>{(store) => <Letters info={info} store={store} subject={subject} />}</Loaded>
     </Card>
   );
 }
 
-interface Props {
+function Letters({ info, store, subject }: { info: ConsumerInfo; store: string; subject: string }) {
+  const { revision } = useShell();
+  const search = parameter("q");
+  // A change ends the selection, because it may have removed the selected letters.
+  const [selection, select] = useState({ revision, sequences: [] as bigint[] });
+  const selected = selection.revision === revision ? selection.sequences : [];
+  const toggle = (sequence: bigint) =>
+    select({
+      revision,
+      sequences: selected.includes(sequence)
+        ? selected.filter((it) => it !== sequence)
+        : [...selected, sequence],
+    });
+  const letters = { store, subject, stream: info.stream_name, consumer: info.name };
+  return (
+    <>
+      <Filters fields={{ q: { label: "Contains" } }}>
+        <div class="actions">
+          {selected.length > 0 && (
+            <Action label={`Replay ${selected.length} selected`}>
+              <Replay {...letters} sequences={selected} />
+            </Action>
+          )}
+          <Action label={search ? "Replay all matches" : "Replay all"}>
+            <Replay {...letters} search={search} />
+          </Action>
+        </div>
+      </Filters>
+      <Pages
+        stream={store}
+        filter={subject}
+        test={(it) => isLetterOf(info, it)}
+        empty="No dead letters."
+        columns={[
+          [
+            "Letter",
+            (it) => (
+              <>
+                <input
+                  type="checkbox"
+                  aria-label={`Select #${it.sequence}`}
+                  checked={selected.includes(it.sequence)}
+                  onChange={() => toggle(it.sequence)}
+                />{" "}
+                <MessageLink stream={store} message={it} />
+              </>
+            ),
+          ],
+          ["Time", (it) => localTime(it.time)],
+          ["Why", (it) => originOf(it)?.why, "prose"],
+          ["Payload", preview, "payload"],
+          ["Action", (it) => <ReplayButton stream={store} letter={it} />, "number"],
+        ]}
+      />
+    </>
+  );
+}
+
+export function ReplayButton({ stream: store, letter }: { stream: string; letter: Stored }) {
+  const { stream, consumer } = originOf(letter)!;
+  return (
+    <Action label="Replay" title="Replay the dead letter">
+      <Replay {...{ store, stream, consumer }} subject={letter.subject} sequences={[letter.sequence]} />
+    </Action>
+  );
+}
+
+/** The dead letters of a consumer, which `store` has on `subject`: some `sequences`, or else all that match. */
+interface Selection {
+  store: string;
+  subject: string;
   stream: string;
-  letter: Stored;
+  consumer: string;
+  sequences?: bigint[];
+  search?: string;
 }
 
-export const ReplayButton = (props: Props) => (
-  <Action label="Replay" title="Replay the dead letter">
-    <Replay {...props} />
-  </Action>
-);
+/** Works out what a replay will do. Letters that come later, such as those that fail again, are no part of it. */
+async function plan(session: Session, signal: AbortSignal, selection: Selection) {
+  const { store, subject, sequences, search = "" } = selection;
+  const target = await loadTarget(session, selection);
+  const consumers = await listConsumers(session, selection.stream, { limit: 256 }).catch(() => ({
+    total: 0,
+    rows: [],
+  }));
+  const others = infosOf(consumers).filter((it) => it.name !== selection.consumer);
 
-function Replay({ stream, letter }: Props) {
-  async function load(session: Session) {
-    // A list has only the beginning of a payload.
-    const whole = await new Reader(session, stream, letter.subject).at(letter.sequence);
-    if (!whole) throw new Error("The dead letter is gone. Someone may have replayed it.");
-    return planReplay(session, whole);
+  const reader = new Reader(session, store, subject);
+  async function* letters() {
+    for (const sequence of sequences?.toSorted((a, b) => Number(a - b)) ?? []) {
+      const letter = await reader.at(sequence);
+      if (letter) yield letter;
+    }
+    if (sequences) return;
+    const last = (await reader.last())?.sequence ?? 0n;
+    for await (const letter of reader.forward()) {
+      signal.throwIfAborted();
+      if (letter.sequence > last) return;
+      if (isLetterOf(target.consumer, letter) && contains(letter, search)) yield letter;
+    }
   }
-  const query = useQuery(load, [], ONCE);
-  return <Loaded query={query}>{(plan) => <Steps stream={stream} letter={letter} plan={plan} />}</Loaded>;
+
+  const accepted: bigint[] = [];
+  const bystanders = new Set<string>();
+  const refused = { count: 0, reason: "" };
+  let example: Draft | undefined;
+  for await (const letter of letters()) {
+    try {
+      const draft = replayDraft(target, letter);
+      example ??= draft;
+      for (const other of others) if (reads(other.config, draft.subject)) bystanders.add(other.name);
+      if (accepted.push(letter.sequence) === MAX_REPLAYED) break;
+    } catch (error) {
+      refused.count += 1;
+      refused.reason ||= asError(error).message;
+    }
+  }
+  if (!example)
+    throw new Error(refused.reason || "There is no such dead letter. Someone may have replayed it.");
+  const unchecked = target.stream.state.consumer_count - 1 - others.length;
+  return { target, reader, accepted, example, refused, bystanders: [...bystanders], unchecked };
 }
 
-function Steps({ stream, letter, plan }: Props & { plan: Awaited<ReturnType<typeof planReplay>> }) {
-  const { origin, draft, newStream, newConsumer, bystanders, unchecked } = plan;
-  const commands = [
-    newStream && withConfig("stream edit", [origin.stream], newStream),
-    newConsumer && withConfig("consumer edit", [origin.stream, origin.consumer], newConsumer),
-    withMessage("pub", draft, "--jetstream"),
-    nats("stream rmm", [stream, letter.sequence]),
-  ];
+function Replay(selection: Selection) {
+  // The plan that the user has read stays as it is, also after a reconnect.
+  const query = useQuery<Plan>(
+    async (session, signal, previous) => previous ?? plan(session, signal, selection),
+    [],
+    ONCE,
+  );
+  return <Loaded query={query}>{(plan) => <Steps {...selection} plan={plan} />}</Loaded>;
+}
 
-  async function run(session: Session) {
-    if (newStream) await updateStream(session, plan.stream.config, newStream);
-    if (newConsumer) await updateConsumer(session, plan.consumer, newConsumer);
-    const ack = await session.store(draft);
-    if (ack.stream !== origin.stream)
-      throw new Error(`The message went to ${ack.stream} instead, so its dead letter stays.`);
-    await session
-      .api("STREAM.MSG.DELETE", [stream], { seq: letter.sequence, no_erase: true })
-      .catch((error) => {
-        throw new Error(
-          `The message was replayed, but its dead letter is still there. ${asError(error).message}`,
-        );
-      });
+type Plan = Awaited<ReturnType<typeof plan>>;
+
+function Steps({ store, stream, consumer, plan }: Selection & { plan: Plan }) {
+  const { target, reader, accepted, example, refused, bystanders, unchecked } = plan;
+  const { refresh } = useShell();
+  const [finished, setFinished] = useState(0);
+  const isSingle = accepted.length === 1;
+  const command = `${withMessage("pub", example, "--jetstream")} &&\n${nats("stream rmm", [store, accepted[0]!])}`;
+
+  async function run(session: Session, signal: AbortSignal) {
+    try {
+      for (let n = finished; n < accepted.length; n++) {
+        signal.throwIfAborted();
+        const letter = await reader.at(accepted[n]!);
+        if (letter) await replay(session, target, store, letter);
+        setFinished(n + 1);
+      }
+    } catch (error) {
+      refresh();
+      throw error;
+    }
   }
 
   // From the view of a message, the way leads to the copy, where one sees what becomes of it.
-  const next = parameter("sequence") && address("stream", { stream: origin.stream, subject: draft.subject });
+  const next = parameter("sequence") && address("stream", { stream, subject: example.subject });
   return (
     <Change
       verb="Replay"
-      confirm={bystanders.length > 0 ? origin.consumer : undefined}
-      command={commands.filter(Boolean).join(" &&\n")}
+      confirm={bystanders.length > 0 || unchecked > 0 ? consumer : undefined}
+      command={isSingle ? command : `${command}\n# and likewise for the other dead letters`}
       run={run}
-      done={`Gave the message back to ${origin.consumer}.`}
+      done={`Gave ${many(accepted.length, "message")} back to ${consumer}.`}
       next={next}
     >
       <p>
-        The workers of <b>{visible(origin.consumer)}</b> get the message again, on the subject{" "}
-        <code>{visible(draft.subject)}</code>. Then the dead letter is removed. Mirrors and sources without a
-        filter copy the message too.
+        The workers of <b>{visible(consumer)}</b> get {many(accepted.length, "message")} again,{" "}
+        {isSingle ? "on the subject" : "on subjects such as"} <code>{visible(example.subject)}</code>. A dead
+        letter is removed once its copy is stored for them. Subscribers, mirrors and sources of the subject
+        get the copy too. No configuration changes.
       </p>
-      {newStream && (
-        <Diff
-          title="First, the stream must store such subjects"
-          before={plan.stream.config}
-          after={newStream}
-        />
-      )}
-      {newConsumer && (
-        <Diff title="The consumer must read them" before={plan.consumer.config} after={newConsumer} />
-      )}
       {bystanders.length > 0 && (
         <Notice tone="warn">
-          These consumers would get it a second time: {visible(bystanders.join(", "))}. To avoid that, first
-          edit them to read only their own subjects.
+          These consumers will get {isSingle ? "it" : "messages"} a second time:{" "}
+          {visible(bystanders.join(", "))}.
         </Notice>
       )}
       {unchecked > 0 && (
         <Notice tone="warn">
-          {many(unchecked, "other consumer")} could not be checked. One that reads all subjects gets the
-          message a second time.
+          {many(unchecked, "other consumer")} could not be checked, and may get messages a second time.
         </Notice>
+      )}
+      {refused.count > 0 && (
+        <Notice tone="warn">
+          {many(refused.count, "dead letter")} cannot be replayed, and will stay. {visible(refused.reason)}
+        </Notice>
+      )}
+      {accepted.length === MAX_REPLAYED && (
+        <Notice tone="warn">These are the oldest {count(MAX_REPLAYED)}. Replay again for the others.</Notice>
+      )}
+      {finished > 0 && (
+        <p role="status">
+          Replayed {count(finished)} of {count(accepted.length)}.
+          <progress value={finished / accepted.length} aria-label="Replayed" />
+        </p>
       )}
     </Change>
   );

@@ -1,6 +1,8 @@
 import type { ComponentChildren } from "preact";
 import { type ConsumerInfo, type Row, listConsumers } from "../../nats/assets";
-import { type Verdict, diagnose } from "../../nats/diagnosis";
+import { type Verdict, diagnose, showsExhausted } from "../../nats/diagnosis";
+import type { Session } from "../../nats/session";
+import { listUnacked } from "../../nats/unacked";
 import { count, visible } from "../../text/format";
 import { Action } from "../../ui/change";
 import { Filters } from "../../ui/form";
@@ -55,6 +57,27 @@ export const State = ({ label, tone, why }: Verdict) => (
   </>
 );
 
+/** A consumer usually gives up its oldest messages first, so a look at these finds a failed message. */
+const OLDEST_CHECKED = 100;
+
+/** The state of a consumer. Where its counts cannot tell whether messages have failed, its list does. */
+export function useDiagnosis(info: ConsumerInfo): Verdict {
+  const limit = info.config.max_deliver ?? -1;
+  const mayHaveFailed = limit === 1 ? info.delivered.consumer_seq > 0 : limit > 0 && info.num_redelivered > 0;
+  const mustAsk = mayHaveFailed && !showsExhausted(info);
+  async function load(session: Session) {
+    if (!mustAsk) return false;
+    const { messages } = await listUnacked(session, info, 0n, OLDEST_CHECKED);
+    return messages.some((it) => it.state === "exhausted");
+  }
+  const { result, error } = useQuery(load, [info.stream_name, info.name, mustAsk]);
+  const verdict = diagnose(info, result?.value || showsExhausted(info));
+  if (!mustAsk || (result && !error) || verdict.tone !== "good") return verdict;
+  return { label: "Unknown", tone: "plain", why: `Messages may have failed. ${error?.message ?? ""}` };
+}
+
+const Diagnosis = ({ info }: { info: ConsumerInfo }) => <State {...useDiagnosis(info)} />;
+
 /** The consumers of `stream`, or else of several streams. */
 export function ConsumerTable({
   stream,
@@ -94,7 +117,7 @@ export function ConsumerTable({
             </>
           ),
         ],
-        ["State", ({ info, trouble }) => (info ? <State {...diagnose(info)} /> : trouble), "prose"],
+        ["State", ({ info, trouble }) => (info ? <Diagnosis info={info} /> : trouble), "prose"],
         ["Waiting", ({ info }) => info && count(info.num_pending), "number"],
         ["Unacknowledged", ({ info }) => info && count(info.num_ack_pending), "number"],
         ["Dead letters", (row) => letters(row) ?? "–", "number"],

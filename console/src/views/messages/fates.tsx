@@ -6,6 +6,7 @@ import type { Stored } from "../../nats/message";
 import { Reader } from "../../nats/reader";
 import { scan } from "../../nats/scan";
 import type { Session } from "../../nats/session";
+import { listUnacked } from "../../nats/unacked";
 import { Card, Link, Notice } from "../../ui/layout";
 import { Loaded, ONCE, useQuery } from "../../ui/query";
 import { offset } from "../../ui/route";
@@ -56,11 +57,17 @@ export function Fates({ stream, message }: { stream: string; message: Stored }) 
 
 function Fate({ info, message }: { info: ConsumerInfo; message: Stored }) {
   const subject = deadLetterSubject(info);
-  const verdict = fate(info, message);
+  const isReached = message.sequence <= info.delivered.stream_seq;
+  async function findUnacked(session: Session) {
+    if (!isReached) return null;
+    const { messages } = await listUnacked(session, info, message.sequence, 1);
+    return messages.find((it) => BigInt(it.seq) === message.sequence) ?? null;
+  }
+  const unacked = useQuery(findUnacked, [isReached, message.sequence]);
+  const verdict = fate(info, message, unacked.error ? undefined : unacked.result?.value);
 
   async function findLetter(session: Session, signal: AbortSignal) {
-    if (!subject || !reads(info.config, message.subject) || message.sequence > info.delivered.stream_seq)
-      return undefined;
+    if (!subject || !reads(info.config, message.subject) || !isReached) return undefined;
     const stream = await streamOf(session, subject);
     const reader = new Reader(session, stream, subject);
     const first = await reader.since(new Date(Date.parse(message.time) - CLOCK_SKEW_MS).toISOString());
@@ -70,6 +77,7 @@ function Fate({ info, message }: { info: ConsumerInfo; message: Stored }) {
   }
 
   const { result, error } = useQuery(findLetter, [subject, verdict.label], ONCE);
+  if (!unacked.result && !unacked.error) return <span class="unknown loading">Asking the consumer…</span>;
   if (subject && !result && !error)
     return <span class="unknown loading">Looking among its dead letters…</span>;
   const search = result?.value;
@@ -87,6 +95,7 @@ function Fate({ info, message }: { info: ConsumerInfo; message: Stored }) {
   return (
     <>
       <State {...verdict} />
+      {unacked.error && <Notice tone="warn">{unacked.error.message}</Notice>}
       {doubt && <Notice tone="warn">It may be among the dead letters. {doubt}</Notice>}
     </>
   );

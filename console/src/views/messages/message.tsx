@@ -1,7 +1,10 @@
 // One message of a stream.
-import { originOf } from "../../nats/dead-letters";
+import { loadTarget, originOf, replaySubject } from "../../nats/dead-letters";
+import { asError } from "../../nats/errors";
 import { type Draft, type Stored, ownHeaders } from "../../nats/message";
 import { Reader } from "../../nats/reader";
+import type { Session } from "../../nats/session";
+import { isReserved } from "../../nats/subjects";
 import { nats, withMessage } from "../../text/command";
 import { PLAIN, ago, localTime, readQuantity, visible } from "../../text/format";
 import { Action, Change } from "../../ui/change";
@@ -19,13 +22,12 @@ export function MessageView() {
   const subject = parameter("subject");
   // JSON has replaced the bytes that are not UTF-8, so such a subject would match nothing.
   const filter = subject && !subject.includes("\ufffd") ? subject : ">";
-  const query = useQuery(
-    (session) => new Reader(session, stream, filter).at(readQuantity(sequence, PLAIN)),
-    [stream, sequence, filter],
-    ONCE,
-  );
-  const message = query.result?.value;
-  const origin = message && originOf(message);
+  async function load(session: Session) {
+    const message = await new Reader(session, stream, filter).at(readQuantity(sequence, PLAIN));
+    return { message, letter: message && (await verifyLetter(session, message)) };
+  }
+  const query = useQuery(load, [stream, sequence, filter], ONCE);
+  const { message, letter } = query.result?.value ?? {};
   return (
     <>
       <Title
@@ -39,12 +41,12 @@ export function MessageView() {
       >
         {message && (
           <>
-            {origin && <ReplayButton stream={stream} letter={message} />}
+            {letter?.replaySubject && <ReplayButton stream={stream} letter={message} />}
             <Action label="Publish again">
               <Publish
                 start={{
                   ...message,
-                  subject: origin?.subject ?? message.subject,
+                  subject: letter?.replaySubject ?? message.subject,
                   headers: ownHeaders(message),
                 }}
               />
@@ -55,17 +57,22 @@ export function MessageView() {
           </>
         )}
       </Title>
-      {origin && (
+      {letter && (
         <Notice tone="warn">
-          This is a dead letter of{" "}
-          <Link to="consumer" stream={origin.stream} consumer={origin.consumer}>
-            {origin.consumer}
+          {letter.doubt ? "Its headers call this a dead letter of" : "This is a dead letter of"}{" "}
+          <Link to="consumer" stream={letter.stream} consumer={letter.consumer}>
+            {letter.consumer}
           </Link>
-          . {visible(origin.why)}.
+          .{" "}
+          {visible(
+            letter.doubt
+              ? `They are not confirmed, so it cannot be replayed. ${letter.doubt}`
+              : `${letter.why}.`,
+          )}
         </Notice>
       )}
       <Loaded query={query}>
-        {(message) =>
+        {({ message }) =>
           message ? (
             <>
               <div class="split top">
@@ -103,17 +110,35 @@ export function MessageView() {
   );
 }
 
+/** Compares the headers of a dead letter with the consumer and the stream that they name. */
+async function verifyLetter(session: Session, message: Stored) {
+  const origin = originOf(message);
+  if (!origin) return undefined;
+  try {
+    const subject = replaySubject(await loadTarget(session, origin), message);
+    return { ...origin, replaySubject: subject, doubt: undefined };
+  } catch (error) {
+    return { ...origin, replaySubject: undefined, doubt: asError(error).message };
+  }
+}
+
 export function Publish({ start }: { start: Partial<Draft> }) {
   const { draft, inputs } = useDraft(start);
   return (
     <Change
       verb="Publish"
+      disabled={isReserved(draft.subject)}
       command={withMessage("pub", draft, "--jetstream")}
       run={(session) => session.store(draft)}
       done="The stream has acknowledged the message."
     >
       <p>Every consumer and subscriber of the subject gets this as a new message.</p>
       {inputs}
+      {isReserved(draft.subject) && (
+        <Notice tone="warn">
+          A message on this subject is a command to the server, so it is not sent from here.
+        </Notice>
+      )}
     </Change>
   );
 }

@@ -1,5 +1,6 @@
 // Pages through a stream. Messages, dead letters, keys, revisions and objects are all listed this way,
 // so a page costs the same however many there are.
+import { useRef, useState } from "preact/hooks";
 import type { Stored } from "../../nats/message";
 import { Reader } from "../../nats/reader";
 import { type Test, contains, scan } from "../../nats/scan";
@@ -38,11 +39,29 @@ export function Pages({ stream, filter, test = () => true, columns, empty, versi
     if (first) yield* reader.forward(sequence && sequence > first.sequence ? sequence : first.sequence);
   }
 
-  const query = useQuery(
-    (session, signal) => scan(walk(session), ROWS, signal, (it) => contains(it, q) && test(it)),
-    [stream, filter, q, from, since, cursor, version],
-    ONCE,
-  );
+  const [progress, setProgress] = useState<number>();
+  const isStopped = useRef(false);
+  async function load(session: Session, signal: AbortSignal) {
+    isStopped.current = false;
+    setProgress(undefined);
+    const watcher = { progress: setProgress, isStopped: () => isStopped.current };
+    try {
+      return await scan(walk(session), ROWS, signal, (it) => contains(it, q) && test(it), watcher);
+    } finally {
+      if (!signal.aborted) setProgress(undefined);
+    }
+  }
+
+  const query = useQuery(load, [stream, filter, q, from, since, cursor, version], ONCE);
+  if (progress !== undefined && (q || !query.result))
+    return (
+      <div class="foot loading">
+        <span role="status">Searching… {count(progress)} messages so far.</span>
+        <button type="button" onClick={() => (isStopped.current = true)}>
+          Stop
+        </button>
+      </div>
+    );
   return (
     <Loaded query={query}>
       {({ found, examined, next }) => {

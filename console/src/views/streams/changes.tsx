@@ -29,8 +29,8 @@ export const STREAM_SETTINGS: Setting[] = [
   }),
   text("storage", "Storage", { isFixed: true, options: { file: "Files", memory: "Memory" } }),
   quantity("num_replicas", "Replicas", PLAIN, 1, { placeholder: "1" }),
-  quantity("max_age", "Age limit", NANOS, 0, { hint: "Such as 30 m, 12 h or 7 d." }),
-  quantity("max_bytes", "Size limit", BYTES, -1, { hint: "Such as 500 MiB or 10 GiB." }),
+  quantity("max_age", "Age limit", NANOS, 0, { hint: "Such as 30s, 12h or 7d." }),
+  quantity("max_bytes", "Size limit", BYTES, -1, { hint: "Such as 500MB or 1GB, which is 1 GiB." }),
   quantity("max_msgs", "Message limit", PLAIN, -1),
   text("discard", "When it is full", {
     options: { old: "Remove the oldest messages", new: "Refuse new messages" },
@@ -70,7 +70,7 @@ function isDestructive(before: Config, after: Config): boolean {
   );
 }
 
-export async function updateStream(session: Session, original: Config, config: Config) {
+async function updateStream(session: Session, original: Config, config: Config) {
   ensureUnchanged(original, (await streamInfo(session, original.name)).config);
   await session.api("STREAM.UPDATE", [original.name], config);
 }

@@ -1,18 +1,83 @@
 import { useState } from "preact/hooks";
 import { type Row, type StreamInfo, listStreams } from "../../nats/assets";
-import { ago, count, size } from "../../text/format";
+import type { Tone } from "../../nats/diagnosis";
+import type { Session } from "../../nats/session";
+import { ago, count, rate, size } from "../../text/format";
 import { Action } from "../../ui/change";
 import { Filters, Form, Input } from "../../ui/form";
-import { Card, Link, Title } from "../../ui/layout";
+import { Badge, Card, Link, Title } from "../../ui/layout";
 import { Loaded, useQuery } from "../../ui/query";
 import { address, go, offset, parameter } from "../../ui/route";
-import { Pager, Table } from "../../ui/table";
+import { Pager, Table, pageOf } from "../../ui/table";
+import { type Problem, loadProblems } from "../problems";
 import { CreateStream } from "./changes";
 import { ReplicaBadges } from "./replication";
 
+/** The API lists by name, so the console sorts the first streams itself. */
+const MAX_SORTED = 1024;
+const SEVERITY: Tone[] = ["good", "plain", "warn", "bad"];
+
+interface StreamRow extends Row<StreamInfo> {
+  /** New messages in a second, since the previous refresh. */
+  perSecond?: number;
+}
+
+async function loadStreams(session: Session, search: string, isSorted: boolean, previous: StreamRow[] = []) {
+  const { rows, total } = await listStreams(
+    session,
+    isSorted ? { search, limit: MAX_SORTED } : { search, offset: offset() },
+  );
+  while (isSorted && rows.length < Math.min(total, MAX_SORTED)) {
+    const page = await listStreams(session, { search, offset: rows.length, limit: MAX_SORTED - rows.length });
+    if (page.rows.length === 0) break;
+    rows.push(...page.rows);
+  }
+
+  const earlier = new Map(previous.map((it) => [it.name, it.info]));
+  function withRate(row: Row<StreamInfo>): StreamRow {
+    const before = earlier.get(row.name);
+    if (!row.info || !before || row.trouble) return row;
+    const added = Number(BigInt(row.info.state.last_seq) - BigInt(before.state.last_seq));
+    const seconds = (Date.parse(row.info.ts) - Date.parse(before.ts)) / 1000;
+    return added >= 0 && seconds > 0 ? { ...row, perSecond: added / seconds } : row;
+  }
+  return { total, rows: rows.map(withRate) };
+}
+
+/** The worst that is known of a stream. `problems` is absent if the login cannot read them. */
+function stateOf({ name, info, trouble }: StreamRow, problems?: Problem[]): { label: string; tone: Tone } {
+  if (!info || trouble || (info.cluster?.replicas && !info.cluster.leader))
+    return { label: "Unavailable", tone: "bad" };
+  const problem = problems?.find((it) => it.stream === name);
+  if (problem)
+    return {
+      label: problem.consumer ? "Consumer has a problem" : problem.title,
+      tone: problem.severity === "critical" ? "bad" : "warn",
+    };
+  if (info.cluster?.replicas?.some((it) => it.offline)) return { label: "Replica offline", tone: "warn" };
+  return problems ? { label: "OK", tone: "good" } : { label: "Online", tone: "plain" };
+}
+
 export function Streams() {
   const search = parameter("q");
-  const query = useQuery((session) => listStreams(session, { search, offset: offset() }), [search, offset()]);
+  const problemQuery = useQuery(loadProblems, []);
+  const problems = problemQuery.error ? undefined : problemQuery.result?.value;
+  // Each figure sorts the highest first. The default order is by name.
+  const figures = new Map<string, (row: StreamRow) => unknown>([
+    ["State", (row) => SEVERITY.indexOf(stateOf(row, problems).tone)],
+    ["Rate", (row) => row.perSecond],
+    ["Messages", (row) => row.info?.state.messages],
+    ["Size", (row) => row.info?.state.bytes],
+    ["Consumers", (row) => row.info?.state.consumer_count],
+    ["Last message", (row) => row.info && Date.parse(row.info.state.last_ts)],
+  ]);
+  const figure = figures.get(parameter("sort"));
+  const shown = (rows: StreamRow[]) =>
+    figure ? pageOf(rows.toSorted((a, b) => Number(figure(b) ?? -1) - Number(figure(a) ?? -1))) : rows;
+  const query = useQuery<{ total: number; rows: StreamRow[] }>(
+    (session, _, previous) => loadStreams(session, search, Boolean(figure), previous?.rows),
+    [search, figure ? "sorted" : offset()],
+  );
   return (
     <>
       <Title name="Streams">
@@ -30,7 +95,10 @@ export function Streams() {
           {({ rows, total }) => (
             <>
               <Table
-                rows={rows}
+                rows={shown(rows)}
+                keyOf={(row) => row.name}
+                sortable={["Stream", ...figures.keys()]}
+                sort={figure ? [parameter("sort"), "descending"] : ["Stream", "ascending"]}
                 empty={
                   search
                     ? "No stream has such a name."
@@ -45,15 +113,20 @@ export function Streams() {
                       </Link>
                     ),
                   ],
-                  ["Takes", intake],
+                  ["State", (row) => <Badge {...stateOf(row, problems)} />],
+                  ["Takes", intake, "prose"],
                   ["Replicas", ({ info }) => info && <ReplicaBadges cluster={info.cluster} />],
+                  ["Rate", ({ perSecond }) => (perSecond === undefined ? "–" : rate(perSecond)), "number"],
                   ["Messages", ({ info }) => info && count(info.state.messages), "number"],
                   ["Size", ({ info }) => info && size(info.state.bytes), "number"],
                   ["Consumers", ({ info }) => info && count(info.state.consumer_count), "number"],
                   ["Last message", ({ info }) => info && ago(info.state.last_ts), "number"],
                 ]}
               />
-              <Pager total={total} />
+              <Pager
+                total={figure ? rows.length : total}
+                note={figure && rows.length < total ? `sorted, of ${count(total)} streams` : ""}
+              />
             </>
           )}
         </Loaded>
