@@ -3,6 +3,7 @@
 #   ADMIN_PASSWORD=... docker compose -f packaging/compose/compose.yaml up
 #
 # Clients connect to localhost:4222, 4223 or 4224; the status page is at http://localhost:8222. The system user is `admin`.
+# For the console, uncomment the last line of cluster.conf, and add "127.0.0.1:8280:8280" to the ports of n1.
 
 x-admin: &admin
   ADMIN_PASSWORD: ${ADMIN_PASSWORD:?choose a password for the system user}

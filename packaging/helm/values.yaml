@@ -43,6 +43,12 @@ config:
       enabled: true
       secretName: nats-routes
       merge: { ca_file: /etc/nats-certs/cluster/ca.crt }
+  # The console (docs/console.md). Run `kubectl port-forward nats-0 8280:8080`, and open http://localhost:8280. Behind an ingress,
+  # name its address as the origin instead, and add logins first: whoever reaches the ingress is a client of the cluster.
+  # websocket:
+  #   enabled: true
+  #   port: 8080
+  #   merge: { console: true, allowed_origins: ["http://localhost:8280"] }
   jetstream:
     enabled: true
     fileStore:
