@@ -1,22 +1,31 @@
-//! `.ci/sweep` gives new seeds to every test that takes them from a variable.
+//! `.ci/sweep` gives new seeds to every test that takes them from `SEEDS`.
 
 use super::layers::files;
 use super::read;
 use std::path::Path;
 
 #[test]
-fn the_sweep_sets_each_variable_of_seeds_and_runs_its_tests() {
+fn the_sweep_runs_each_module_that_takes_seeds() {
     let script = read(".ci/sweep");
-    let filters: Vec<&str> = script.split_whitespace().filter(|it| it.ends_with("::")).collect();
+    let (_, rest) = script.split_once("counts=(").expect("the list of simulations");
+    let (list, _) = rest.split_once(')').expect("the end of the list");
+    let entries = list.split_whitespace().map(|entry| entry.split_once('=').expect("FILTER=COUNT"));
+    let filters: Vec<&str> = entries.map(|(filter, _)| filter).collect();
+
+    let mut seeded = 0;
     for dir in ["src", "cluster/src", "jetstream/src"] {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
         for (path, text) in files(&root) {
+            if !text.contains("seeds::chosen(") && !text.contains("run_seeds") {
+                continue;
+            }
             let file = path.strip_prefix(&root).expect("below the root").to_string_lossy();
             let module = file.replace(".rs", "/").replace('/', "::");
-            for name in text.split('"').filter_map(|it| it.strip_suffix("_SEEDS")) {
-                assert!(script.contains(&format!(" {name}=")), "{name}_SEEDS is not set");
-                assert!(filters.iter().any(|it| module.contains(*it)), "{module} is not run");
-            }
+            let selects =
+                |filter: &&str| module.contains(filter) || text.contains(&format!("{filter}() {{"));
+            assert!(filters.iter().any(selects), "{module} is not run");
+            seeded += 1;
         }
     }
+    assert!(seeded > 10, "only {seeded} modules take seeds");
 }

@@ -1,15 +1,25 @@
 //! Which seeds a simulation runs.
+//!
+//! Every simulation reads the environment variable `SEEDS`. The name of the test selects the
+//! simulation.
 
-/// The seeds that the environment variable `variable` names, or else `usual`. Its value is a list
-/// of ranges without their ends, and of single seeds: `200..300,2274`.
+const VARIABLE: &str = "SEEDS";
+
+/// The seeds that `SEEDS` names, or else `usual`. The value is a list of half-open ranges and
+/// single seeds: `200..300,2274`.
 ///
 /// # Panics
 ///
 /// If the value is malformed or names no seed, so that a typing error does not pass for a sweep.
-pub fn chosen(variable: &str, usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
-    let Some(value) = std::env::var_os(variable) else { return usual.into_iter().collect() };
+pub fn chosen(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    let Some(value) = std::env::var_os(VARIABLE) else { return usual.into_iter().collect() };
     let seeds = value.to_str().and_then(parse);
-    seeds.unwrap_or_else(|| panic!("{variable} must be like 200..300,2274"))
+    seeds.unwrap_or_else(|| panic!("{VARIABLE} must be like 200..300,2274"))
+}
+
+/// Whether `SEEDS` replaces the usual seeds.
+pub fn are_chosen() -> bool {
+    std::env::var_os(VARIABLE).is_some()
 }
 
 fn parse(list: &str) -> Option<Vec<u64>> {

@@ -384,7 +384,7 @@ impl World {
 /// gave a held id to whichever message came first, and the client discarded that.
 #[test]
 fn a_client_that_holds_ids_gets_each_message_exactly_once() {
-    for seed in jetstream::util::seeds::chosen("MQTT_ID_SEEDS", 0..200) {
+    for seed in jetstream::util::seeds::chosen(0..200) {
         let mut world = World::new(seed);
         world.connect();
         for _ in 0..1_000 {

@@ -563,14 +563,12 @@ enum Received {
 mod tests {
     use super::*;
 
-    /// `LINK_SEEDS=1000..2000` chooses others, `LINK_LOG=1` prints every step.
+    /// `SEEDS=1000..2000` chooses others, `LINK_LOG=1` prints every step.
     #[test]
     fn servers_find_each_other_whatever_happens() {
         let log = std::env::var("LINK_LOG").is_ok();
         let mut failed = Vec::new();
-        for seed in
-            jetstream::util::seeds::chosen("LINK_SEEDS", (0..120).chain([5_204_738, 5_204_897]))
-        {
+        for seed in jetstream::util::seeds::chosen((0..120).chain([5_204_738, 5_204_897])) {
             let servers = 2 + (seed / 5 % 4) as usize;
             let faults = (seed % 7) as usize * 3;
             let mut run = || {

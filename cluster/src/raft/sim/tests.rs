@@ -1,10 +1,7 @@
-//! Runs of many seeds. `RAFT_SEEDS=1000..2000` chooses others, `RAFT_LOG=1` prints their steps.
+//! Runs of many seeds. `SEEDS=1000..2000` chooses others, `RAFT_LOG=1` prints their steps.
 
 use super::*;
-
-fn seeds(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
-    jetstream::util::seeds::chosen("RAFT_SEEDS", usual)
-}
+use jetstream::util::seeds::{self, are_chosen};
 
 /// `RAFT_WITHOUT=LostVotesAreInquired` takes out this safeguard only.
 fn chosen_safeguard() -> Option<Safeguard> {
@@ -27,11 +24,11 @@ fn attempt(options: &Options) -> Result<Report, String> {
 fn nothing_confirmed_is_lost_and_groups_recover() {
     let (mut coverage, mut steps, mut failures) = (Coverage::default(), 0, Vec::new());
     let log = std::env::var("RAFT_LOG").is_ok();
-    for seed in seeds(0..300) {
+    for seed in seeds::chosen(0..300) {
         let options = Options { log, without: chosen_safeguard(), ..Options::new(seed) };
         match attempt(&options) {
             Ok(report) => {
-                if seed % 10 == 0 || std::env::var("RAFT_SEEDS").is_err() {
+                if seed % 10 == 0 || !are_chosen() {
                     assert_eq!(Ok(&report), attempt(&options).as_ref(), "a seed is one run");
                 }
                 coverage.add(&report.coverage);
@@ -43,7 +40,7 @@ fn nothing_confirmed_is_lost_and_groups_recover() {
     println!("{steps} steps: {coverage:?}");
     failures.iter().for_each(|failure| println!("{failure}"));
     assert!(failures.is_empty(), "{} seeds failed", failures.len());
-    if std::env::var("RAFT_SEEDS").is_err() {
+    if !are_chosen() {
         assert_eq!(coverage.missing(), []);
     }
 }
@@ -55,7 +52,7 @@ fn mixed_groups_lose_nothing_and_recover() {
     let mut failures = Vec::new();
     let log = std::env::var("RAFT_LOG").is_ok();
     // 6100455: a conflict lies more than one catch-up window after the follower's commit index.
-    for seed in seeds((0..100).chain([6_100_455])) {
+    for seed in seeds::chosen((0..100).chain([6_100_455])) {
         let options = Options { log, is_mixed: true, ..Options::new(seed) };
         failures.extend(attempt(&options).err());
     }
@@ -67,7 +64,7 @@ fn mixed_groups_lose_nothing_and_recover() {
 #[test]
 fn groups_on_the_real_log_lose_nothing_either() {
     let mut failures = Vec::new();
-    for seed in seeds(0..15) {
+    for seed in seeds::chosen(0..15) {
         let options = Options { real_log: true, steps: 4000, ..Options::new(seed) };
         failures.extend(attempt(&options).err());
     }
@@ -76,13 +73,13 @@ fn groups_on_the_real_log_lose_nothing_either() {
 }
 
 /// Takes out each safeguard in turn. Some are missed within a few seeds. For the others, which take
-/// up to hundreds, run `RAFT_SEEDS=0..1000 cargo test -p cluster safeguard --
+/// up to hundreds, run `SEEDS=0..1000 cargo test -p cluster safeguard --
 /// --nocapture`: it tells which seed notices which. `RAFT_WITHOUT=OnlyOwnTermCommits` tries that
 /// one only.
 #[test]
 fn safeguards_are_missed_when_they_are_taken_out() {
     use Safeguard::{BetterLogsWin, EntriesAreSaved, MatchingEntriesStay, VotesAreSaved};
-    let thorough = std::env::var("RAFT_SEEDS").is_ok();
+    let thorough = are_chosen();
     let quick = [
         VotesAreSaved,
         EntriesAreSaved,
@@ -103,7 +100,7 @@ fn safeguards_are_missed_when_they_are_taken_out() {
     let mut unnoticed = Vec::new();
     for safeguard in chosen {
         let without = |seed| Options { without: Some(safeguard), ..Options::new(seed) };
-        match seeds(0..100).into_iter().find_map(|seed| attempt(&without(seed)).err()) {
+        match seeds::chosen(0..100).into_iter().find_map(|seed| attempt(&without(seed)).err()) {
             Some(failure) => println!("{safeguard:?}: {}", failure.lines().next().unwrap_or("")),
             None => unnoticed.push(safeguard),
         }

@@ -75,7 +75,7 @@ fn garbage_on_any_subject_of_the_system_account_changes_nothing() {
 /// hangs count here.
 #[test]
 fn damaged_copies_of_real_messages_between_servers_crash_no_server() {
-    let seeds = jetstream::util::seeds::chosen("GARBAGE_SEEDS", 0..4);
+    let seeds = jetstream::util::seeds::chosen(0..4);
     for seed in seeds {
         let (mut cluster, mut random) = (TestCluster::new(3), Random::new(seed));
         let tap = cluster.subscribe_as_system(0, ">");

@@ -197,11 +197,11 @@ fn is_between(found: &Files, before: &Files, after: &Files) -> bool {
     })
 }
 
-/// `JOURNAL_SEEDS=0..10000` runs more.
+/// `SEEDS=0..10000` runs more.
 #[test]
 #[ignore = "long"]
 fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_replay() {
-    let seeds = crate::util::seeds::chosen("JOURNAL_SEEDS", (0..150).chain([6_201_801]));
+    let seeds = crate::util::seeds::chosen((0..150).chain([6_201_801]));
     let mut restored = 0;
     for &seed in &seeds {
         let (mut store, mut random) = (Store::new(seed), Random::new(seed));

@@ -76,7 +76,7 @@ fn run(seed: u64, steps: usize) {
 
 #[test]
 fn random_requests_get_the_answers_of_the_go_server() {
-    for seed in crate::util::seeds::chosen("REQUEST_SEEDS", (0..40).chain([6_201_454])) {
+    for seed in crate::util::seeds::chosen((0..40).chain([6_201_454])) {
         run(seed, 250);
     }
 }

@@ -1,5 +1,5 @@
 //! Times to live while one server's clock is far ahead, with the usual faults.
-//! `CLOCK_SEEDS=200..300` chooses the seeds.
+//! `SEEDS=200..300` chooses the seeds.
 //!
 //! Whoever has led, the replicas end equal. What has expired by all clocks is gone, and what has
 //! expired by none is there.
@@ -59,5 +59,5 @@ fn run(seed: u64, coverage: &mut Coverage) {
 #[test]
 #[ignore = "long"]
 fn replicas_end_the_same_times_to_live_whatever_their_clocks_say() {
-    super::run_seeds("CLOCK_SEEDS", 0..4, run);
+    super::run_seeds(0..4, run);
 }

@@ -1,5 +1,5 @@
 //! Keys that expire and schedules that fall due, with writes aimed at those deadlines, clocks that
-//! differ, and the usual faults. `DEADLINE_SEEDS=200..300` chooses the seeds.
+//! differ, and the usual faults. `SEEDS=200..300` chooses the seeds.
 //!
 //! Strong reads must show that no value goes before its time, and that none returns. A schedule
 //! that has replaced a due one must be there at the end.
@@ -201,6 +201,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
 fn no_timer_removes_a_newer_write_and_no_expired_value_returns() {
     // In the last two, two leaders acknowledge the same schedule.
     let usual = (0..4).chain([5_200_123, 5_200_155]);
-    let (count, coverage) = super::run_seeds("DEADLINE_SEEDS", usual, run);
+    let (count, coverage) = super::run_seeds(usual, run);
     assert!(count < 4 || (coverage[EXPIRED] > 20 && coverage[REPLACED] > 20));
 }

@@ -1,5 +1,5 @@
 //! Groups that are idle most of the time, with strong reads, under the same faults. Some seeds
-//! acknowledge before they sync, where only one server ever loses power. `IDLE_SEEDS=200..300`
+//! acknowledge before they sync, where only one server ever loses power. `SEEDS=200..300`
 //! chooses the seeds.
 //!
 //! No read may miss a message that was acknowledged or read before it began. After healing, and
@@ -127,6 +127,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
 #[test]
 #[ignore = "long"]
 fn reads_are_never_stale_and_idle_groups_heal_whatever_fails() {
-    let (count, coverage) = super::run_seeds("IDLE_SEEDS", 0..12, run);
+    let (count, coverage) = super::run_seeds(0..12, run);
     assert!(count < 12 || (coverage[READS] > 100 && coverage[QUIESCENT] > 100));
 }

@@ -1,4 +1,4 @@
-//! Progress *during* a fault that leaves a sound majority, with the real timers. `LIVENESS_SEEDS`
+//! Progress *during* a fault that leaves a sound majority, with the real timers. `SEEDS`
 //! chooses the seeds.
 
 use super::run_seeds;
@@ -57,7 +57,7 @@ fn assert_progress(cluster: &mut TestCluster) {
 
 #[test]
 fn work_goes_on_while_the_disk_of_a_leader_hangs() {
-    run_seeds("LIVENESS_SEEDS", 0..6, |seed, _| {
+    run_seeds(0..6, |seed, _| {
         let mut cluster = prepare(seed);
         let until = cluster.now.saturating_add(Duration::from_secs(60));
         cluster.transit().hung_until.insert(0, until);
@@ -75,7 +75,7 @@ fn work_goes_on_while_the_disk_of_a_leader_hangs() {
 
 #[test]
 fn work_goes_on_at_every_server_while_one_route_is_broken() {
-    run_seeds("LIVENESS_SEEDS", 0..6, |seed, _| {
+    run_seeds(0..6, |seed, _| {
         let mut cluster = prepare(seed);
         cluster.transit().cuts.insert((0, 2));
         cluster.seconds(MAX_PAUSE);
@@ -94,7 +94,7 @@ fn work_goes_on_at_every_server_while_one_route_is_broken() {
 
 #[test]
 fn work_goes_on_at_every_server_while_one_connection_of_a_route_stalls() {
-    run_seeds("LIVENESS_SEEDS", 0..6, |seed, _| {
+    run_seeds(0..6, |seed, _| {
         let mut cluster = prepare(seed);
         cluster.transit().stalls.insert(if seed % 2 == 1 { (0, 2) } else { (2, 0) });
         cluster.seconds(MAX_PAUSE);

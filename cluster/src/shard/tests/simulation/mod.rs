@@ -2,9 +2,8 @@
 //! are checked, and a random few of the faults. First safety under faults, then progress after
 //! healing.
 //!
-//! `SIMULATION_SEEDS=200..300` chooses the seeds, and `MOVING_SEEDS` those in which streams also
-//! change their peers. A failure prints its seed, the end of the servers' logs (all of them with
-//! `SIMULATION_LOG=1`), and their groups.
+//! `SEEDS=200..300` chooses the seeds. A failure prints its seed, the end of the servers' logs (all
+//! of them with `SIMULATION_LOG=1`), and their groups.
 
 mod clients;
 mod clocks;
@@ -209,13 +208,12 @@ fn explaining(seed: u64, cluster: &mut TestCluster, checks: impl FnOnce(&mut Tes
     }
 }
 
-/// Runs the seeds that a variable names; returns their number and their coverage.
+/// Runs the seeds that `SEEDS` names, or else the usual seeds; returns their number and their coverage.
 fn run_seeds(
-    variable: &str,
     usual: impl IntoIterator<Item = u64>,
     run: impl Fn(u64, &mut Coverage),
 ) -> (usize, Coverage) {
-    let seeds = jetstream::util::seeds::chosen(variable, usual);
+    let seeds = jetstream::util::seeds::chosen(usual);
     let mut coverage = Coverage::new();
     let mut fails =
         |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed, &mut coverage))).is_err();
@@ -228,9 +226,8 @@ fn run_seeds(
 #[test]
 #[ignore = "long"]
 fn nothing_acknowledged_is_lost_or_doubled_while_streams_move() {
-    let (count, coverage) = run_seeds("MOVING_SEEDS", (0..12).chain([5_200_232]), |seed, seen| {
-        _ = run(seed, true, seen)
-    });
+    let (count, coverage) =
+        run_seeds((0..12).chain([5_200_232]), |seed, seen| _ = run(seed, true, seen));
     assert!(count < 12 || faults::MOVES.iter().all(|name| coverage.contains_key(name)));
     assert!(count < 12 || coverage[CHANGING] > u64::from(ROUNDS), "too few moves were under way");
 }
@@ -238,8 +235,7 @@ fn nothing_acknowledged_is_lost_or_doubled_while_streams_move() {
 #[test]
 #[ignore = "long"]
 fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
-    let (count, coverage) =
-        run_seeds("SIMULATION_SEEDS", 0..100, |seed, seen| _ = run(seed, false, seen));
+    let (count, coverage) = run_seeds(0..100, |seed, seen| _ = run(seed, false, seen));
     if count >= 100 {
         let expected = RARE_PATHS.iter().chain(&faults::NAMES).chain(&clients::OUTCOMES);
         let unseen: Vec<_> =

@@ -1,5 +1,5 @@
 //! Streams with a `sync_interval` under steady work, whose servers lose power with any subset of
-//! their files written back. `POWER_SEEDS=200..300` chooses the seeds.
+//! their files written back. `SEEDS=200..300` chooses the seeds.
 //!
 //! After each cut the replicas must be equal, and have all that is older than the interval. No
 //! sequence stands for two messages, and every consumer and copy gets the
@@ -170,6 +170,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
 #[test]
 #[ignore = "long"]
 fn a_power_cut_loses_the_interval_and_nothing_else() {
-    let (count, coverage) = super::run_seeds("POWER_SEEDS", (0..4).chain([6_100_013]), run);
+    let (count, coverage) = super::run_seeds((0..4).chain([6_100_013]), run);
     assert!(count < 4 || coverage[LOST] > 0);
 }

@@ -1,5 +1,5 @@
 //! Workloads that notice a replica which is read during its replay, or which replays to another
-//! state. `REPLAY_SEEDS=200..300` chooses the seeds.
+//! state. `SEEDS=200..300` chooses the seeds.
 //!
 //! | Stream | Clients | Checked |
 //! |---|---|---|
@@ -307,7 +307,7 @@ fn seeds_with_a_failed_reset_and_with_two_lowered_limits_end_equal() {
 #[test]
 #[ignore = "long"]
 fn replay_is_never_seen_and_gives_the_same_state() {
-    let seeds = jetstream::util::seeds::chosen("REPLAY_SEEDS", 0..60);
+    let seeds = jetstream::util::seeds::chosen(0..60);
     let mut coverage = Coverage::new();
     let failed: Vec<u64> =
         seeds.iter().copied().filter(|seed| !run(*seed, &mut coverage)).collect();

@@ -1,5 +1,5 @@
 //! Many bytes pass through streams in which a few messages stay, under the usual faults: stores and
-//! logs far exceed their bounds unless space comes back. `SPACE_SEEDS=200..300` chooses the seeds.
+//! logs far exceed their bounds unless space comes back. `SEEDS=200..300` chooses the seeds.
 //!
 //! Odd seeds have a `sync_interval`. Each seed ends with a kill of all servers just after snapshots
 //! have replaced whole logs, which must lose nothing.
@@ -107,6 +107,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
 
 #[test]
 fn disk_use_follows_the_live_bytes_whatever_fails() {
-    let (count, coverage) = super::run_seeds("SPACE_SEEDS", [1, 6_100_014, 6_100_024], run);
+    let (count, coverage) = super::run_seeds([1, 6_100_014, 6_100_024], run);
     assert!(coverage[PASSED] > 10 * count as u64);
 }

@@ -133,11 +133,11 @@ impl Disk for FailingDisk {
     }
 }
 
-/// `JOURNAL_SEEDS=0..10000` runs more.
+/// `SEEDS=0..10000` runs more.
 #[test]
 #[ignore = "long"]
 fn errors_of_one_directory_fail_no_other_and_lose_nothing() {
-    let seeds = crate::util::seeds::chosen("JOURNAL_SEEDS", 0..300);
+    let seeds = crate::util::seeds::chosen(0..300);
     let (mut held, mut unrestored) = (0, 0);
     for &seed in &seeds {
         let (disk, mut random) = (FailingDisk::new(seed), Random::new(seed));

@@ -4,7 +4,7 @@
 //! recovered stream must be explained by them: nothing is served that was not stored, nothing is
 //! missing that was durable and not removed since, nothing comes back that was durably removed.
 //!
-//! `FILESTORE_MODEL_SEEDS=120..500` runs other seeds.
+//! `SEEDS=120..500` runs other seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,7 @@ const FOUND_BESIDE_SYNCS: [u64; 3] = [3003029, 5068461, 20003039];
 const FOUND_WITH_JOURNAL: [u64; 3] = [1129, 2234, 910008];
 
 fn seeds(count: u64, found: &[u64]) -> Vec<u64> {
-    crate::util::seeds::chosen("FILESTORE_MODEL_SEEDS", (0..count).chain(found.iter().copied()))
+    crate::util::seeds::chosen((0..count).chain(found.iter().copied()))
 }
 
 type Message = (String, String);

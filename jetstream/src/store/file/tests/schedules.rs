@@ -54,7 +54,7 @@ fn a_kill_neither_revives_nor_repeats_nor_skips_a_schedule() {
 
 #[test]
 fn schedules_are_the_same_after_a_kill_whatever_was_removed() {
-    for seed in crate::util::seeds::chosen("FILESTORE_MODEL_SEEDS", 0..6_u64) {
+    for seed in crate::util::seeds::chosen(0..6_u64) {
         let mut random = TestRandom(seed);
         let mut rig = scheduling();
         for step in 0..300 {

@@ -314,7 +314,7 @@ fn step(rig: &mut Rig, random: &mut TestRandom) {
 
 #[test]
 fn timers_limits_and_sources_are_the_same_without_summaries_after_any_crash() {
-    for seed in crate::util::seeds::chosen("FILESTORE_MODEL_SEEDS", 0..6_u64) {
+    for seed in crate::util::seeds::chosen(0..6_u64) {
         let edit = |config: &mut StreamConfig| {
             add_sources(config);
             config.allow_msg_ttl = true;

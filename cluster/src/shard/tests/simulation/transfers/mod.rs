@@ -2,7 +2,7 @@
 //!
 //! A seed runs one [`Workload`] on five servers. Besides the usual faults, an [`Operator`] changes
 //! the leaders and the replicas of every stream and consumer, down to a single replica.
-//! `SOURCE_SEEDS`, `BACKUP_SEEDS` and `QUEUE_SEEDS` choose the seeds, as in `200..300`.
+//! `SEEDS=200..300` chooses the seeds.
 
 mod backups;
 mod clients;
@@ -79,26 +79,26 @@ fn run<W: Workload>(seed: u64) -> bool {
     outcome.is_ok()
 }
 
-fn run_seeds<W: Workload>(variable: &str, usual: impl IntoIterator<Item = u64>) {
-    let seeds = jetstream::util::seeds::chosen(variable, usual).into_iter();
+fn run_seeds<W: Workload>(usual: impl IntoIterator<Item = u64>) {
+    let seeds = jetstream::util::seeds::chosen(usual).into_iter();
     let failed: Vec<u64> = seeds.filter(|seed| !run::<W>(*seed)).collect();
-    assert!(failed.is_empty(), "failed {variable}: {failed:?}");
+    assert!(failed.is_empty(), "failed seeds: {failed:?}");
 }
 
 #[test]
 #[ignore = "long"]
 fn mirrors_and_sources_store_every_message_once() {
     // 2274: replay truncated a replica, and its next start forgot its position in a source.
-    run_seeds::<sources::Sources>("SOURCE_SEEDS", (0..4).chain([2274]));
+    run_seeds::<sources::Sources>((0..4).chain([2274]));
 }
 
 #[test]
 fn a_backup_is_complete_or_fails() {
-    run_seeds::<backups::Backups>("BACKUP_SEEDS", 0..2);
+    run_seeds::<backups::Backups>(0..2);
 }
 
 #[test]
 #[ignore = "long"]
 fn changes_of_replicas_keep_messages_and_acknowledgements() {
-    run_seeds::<queues::Queues>("QUEUE_SEEDS", 0..4);
+    run_seeds::<queues::Queues>(0..4);
 }
