@@ -31,6 +31,9 @@ mod meta;
 mod monitor;
 mod replica;
 mod settings;
+#[cfg(any(test, feature = "sim"))]
+#[cfg_attr(not(test), expect(dead_code, reason = "only the unit tests use the private methods"))]
+pub mod test_cluster;
 #[cfg(test)]
 mod tests;
 mod write_budget;

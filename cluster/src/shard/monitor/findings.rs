@@ -158,20 +158,6 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
     use serde_json::json;
 
-    impl TestCluster {
-        /// The kinds of all that a server finds.
-        pub(crate) fn findings(&mut self, server: usize) -> Vec<Kind> {
-            let (mut inspection, mut findings) = (Inspection::default(), Vec::new());
-            self.drive_all(server, |shard, now, _| {
-                findings.extend(shard.availability(now).iter().flat_map(Availability::findings));
-                shard.inspect(&mut inspection, now);
-                assert!(inspection.is_between_shards());
-            });
-            findings.extend(inspection.finish().0);
-            findings.iter().map(|finding| finding.kind).collect()
-        }
-    }
-
     #[test]
     fn a_search_wakes_no_group_and_finds_what_an_offline_server_takes_away() {
         let mut cluster = TestCluster::with_stream(json!({}));

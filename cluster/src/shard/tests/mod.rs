@@ -57,8 +57,8 @@ mod sources;
 mod space;
 pub(crate) mod stream_api;
 mod sync_interval;
-pub(crate) mod test_cluster;
 mod tiers;
 mod transfers;
-mod transit;
 pub(crate) mod volume;
+
+pub(crate) use super::test_cluster;

@@ -297,25 +297,6 @@ impl TestCluster {
         }
     }
 
-    /// Why `/healthz` of a server is not ok.
-    pub(crate) fn health_problem(&self, server: usize) -> Option<String> {
-        let mut problems = self.shards(server).iter().filter_map(|shard| {
-            let mut check = crate::shard::HealthCheck::default();
-            while !check.is_done {
-                shard.check_assets(
-                    ["", "", ""],
-                    &Default::default(),
-                    &mut check,
-                    self.clock(server),
-                );
-            }
-            Some(check.problems).filter(|problems| !problems.is_empty())
-        });
-        self.meta_shard(server)
-            .meta_problem(self.clock(server))
-            .or_else(|| Some(format!("{:?}", problems.next()?)))
-    }
-
     /// The number of members of the meta group.
     pub(crate) fn meta_size(&self) -> u32 {
         let leader = self.meta_shard(self.meta_leader().expect("a meta leader"));

@@ -22,7 +22,9 @@ pub(crate) enum Pending<M> {
     Order(usize, ShardCommand),
 }
 
-pub(crate) struct Transit<M> {
+/// The messages and jobs that are under way, and what delays them.
+pub struct Transit<M> {
+    /// Chooses delays and losses.
     pub random: Random,
     /// The longest time that a message takes.
     pub delay: Duration,

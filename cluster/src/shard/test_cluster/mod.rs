@@ -1,12 +1,17 @@
 //! A whole cluster in one thread: real engines on simulated disks, and a network that delivers what
 //! they say to each other. Time goes on only when told, and when nothing else is left to do.
 
+mod monitoring;
+#[cfg(test)]
 mod probes;
+mod profile;
+#[cfg(test)]
 mod topology;
+mod transit;
 
-pub(crate) use topology::Profile;
+pub use profile::Profile;
+pub use transit::Transit;
 
-use super::transit::{Pending, Transit};
 use crate::shard::exchange::META_SHARD;
 use crate::shard::groups::transport::LARGE_RECORD_BYTES;
 use crate::shard::{ServerShard, Settings, Shared};
@@ -25,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use sublist::subject::match_literal;
+use transit::Pending;
 
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
@@ -40,10 +46,12 @@ const OWN_PROTOCOLS: [&str; 8] = [
     "$JSC.WITHDRAW",
 ];
 
+/// The owner of a subscription.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum To {
+pub enum To {
     /// A shard, with its client and the purpose of the subscription.
     Engine(usize, ClientId, Target),
+    /// A client, by the number of its subscription.
     Client(usize),
 }
 
@@ -73,8 +81,9 @@ fn literal_length(subject: &str) -> usize {
     subject.find(['*', '>']).unwrap_or(subject.len())
 }
 
+/// A published message.
 #[derive(Clone)]
-pub(crate) struct Sent {
+pub struct Sent {
     server: usize,
     /// The shard and its client; `None` for a client of the server.
     from: Option<(usize, ClientId)>,
@@ -365,7 +374,8 @@ impl Requester for Client {
     }
 }
 
-pub(crate) struct TestCluster {
+/// Simulated servers, their network and their clients.
+pub struct TestCluster {
     /// The shards of each server; none while it does not run.
     members: Vec<Vec<ServerShard>>,
     /// The shards that have had input since their last pass, by server and number.
@@ -379,6 +389,7 @@ pub(crate) struct TestCluster {
     /// for a sync.
     is_healthy: Cell<bool>,
     router: Router,
+    /// The simulated time.
     pub now: Timestamp,
     /// How far the clocks of some servers are ahead of `now`.
     pub clocks_ahead: BTreeMap<usize, Duration>,
@@ -433,7 +444,7 @@ impl TestCluster {
     }
 
     /// Servers that have only just started.
-    pub(crate) fn started(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
+    pub fn started(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
         let servers = profiles.len();
         let now = Timestamp::from_seconds(1_700_000_000);
         let mut cluster = TestCluster {
@@ -459,12 +470,13 @@ impl TestCluster {
         cluster
     }
 
-    pub(crate) fn start(&mut self, server: usize) {
+    /// Starts a server. The server does not run afterwards if it has refused to start.
+    pub fn start(&mut self, server: usize) {
         self.allowing_syncs(|cluster| cluster.boot(server));
     }
 
     /// Runs what the real server does outside a shard's steps, or when no client waits.
-    pub(crate) fn allowing_syncs(&mut self, run: impl FnOnce(&mut TestCluster)) {
+    pub fn allowing_syncs(&mut self, run: impl FnOnce(&mut TestCluster)) {
         let (syncs, is_healthy) = (self.syncs_in_steps, self.is_healthy.replace(false));
         run(self);
         self.syncs_in_steps = syncs;
@@ -567,7 +579,7 @@ impl TestCluster {
     }
 
     /// Ends a server without a word. What it had not synced is there, unless the power went.
-    pub(crate) fn kill(&mut self, server: usize, power: bool) {
+    pub fn kill(&mut self, server: usize, power: bool) {
         self.is_healthy.set(false);
         self.members[server].clear();
         self.woken.retain(|(other, _)| *other != server);
@@ -582,7 +594,7 @@ impl TestCluster {
     }
 
     /// Shuts a server down gracefully.
-    pub(crate) fn stop(&mut self, server: usize) {
+    pub fn stop(&mut self, server: usize) {
         for pending in self.router.transit.take_all(server) {
             let (shard, work) = match pending {
                 Pending::Message(_) | Pending::Order(..) => continue,
@@ -604,7 +616,7 @@ impl TestCluster {
     }
 
     /// Ends a server, and gives it an empty disk.
-    pub(crate) fn wipe(&mut self, server: usize) {
+    pub fn wipe(&mut self, server: usize) {
         self.swap_disk(server, SimDisk::new(self.starts));
     }
 
@@ -614,11 +626,13 @@ impl TestCluster {
         std::mem::replace(&mut self.disks[server], disk)
     }
 
-    pub(crate) fn servers(&self) -> usize {
+    /// The number of servers, running or not.
+    pub fn servers(&self) -> usize {
         self.members.len()
     }
 
-    pub(crate) fn runs(&self, server: usize) -> bool {
+    /// Whether a server runs.
+    pub fn runs(&self, server: usize) -> bool {
         !self.members[server].is_empty()
     }
 
@@ -628,7 +642,7 @@ impl TestCluster {
     }
 
     /// The shards of a server, the meta shard first; none if it does not run.
-    pub(crate) fn shards(&self, server: usize) -> &[ServerShard] {
+    pub fn shards(&self, server: usize) -> &[ServerShard] {
         &self.members[server]
     }
 
@@ -647,7 +661,7 @@ impl TestCluster {
     }
 
     /// The time on a server's clock.
-    pub(crate) fn clock(&self, server: usize) -> Timestamp {
+    pub fn clock(&self, server: usize) -> Timestamp {
         self.now.saturating_add(self.clocks_ahead.get(&server).copied().unwrap_or_default())
     }
 
@@ -685,7 +699,7 @@ impl TestCluster {
     }
 
     /// Calls all shards of a server, if it runs.
-    pub(crate) fn drive_all(
+    pub fn drive_all(
         &mut self,
         server: usize,
         mut call: impl FnMut(&mut ServerShard, Timestamp, &mut dyn Host),
@@ -696,7 +710,7 @@ impl TestCluster {
     }
 
     /// A server's disk after a checkpoint, so that the journal has no room to give back.
-    pub(crate) fn synced_disk(&self, server: usize) -> &SimDisk {
+    pub fn synced_disk(&self, server: usize) -> &SimDisk {
         let journal = self.shards(server).first().and_then(|it| it.engine().disk().journal());
         let synced = journal.map_or(Ok(()), Journal::checkpoint);
         assert!(synced.is_ok() || self.disks[server].is_crashed(), "{synced:?}");
@@ -710,17 +724,19 @@ impl TestCluster {
         assert!(!replayed.expect("the disk works").is_damaged);
     }
 
-    pub(crate) fn disk(&self, server: usize) -> &SimDisk {
+    /// A server's disk. From now on, shards may wait for syncs.
+    pub fn disk(&self, server: usize) -> &SimDisk {
         self.is_healthy.set(false);
         &self.disks[server]
     }
 
-    pub(crate) fn transit(&mut self) -> &mut Transit<(To, Sent)> {
+    /// The delays and faults of messages and jobs.
+    pub fn transit(&mut self) -> &mut Transit<(To, Sent)> {
         &mut self.router.transit
     }
 
     /// Adds a line to the log.
-    pub(crate) fn record(&mut self, text: &str) {
+    pub fn record(&mut self, text: &str) {
         self.router.log.push(format!("== {} {text}", self.now));
     }
 
@@ -782,7 +798,7 @@ impl TestCluster {
     }
 
     /// Nobody reaches the server, and it reaches nobody.
-    pub(crate) fn cut_off(&mut self, server: usize, is_cut_off: bool) {
+    pub fn cut_off(&mut self, server: usize, is_cut_off: bool) {
         self.router.cut_off.retain(|other| *other != server);
         if is_cut_off {
             self.router.cut_off.push(server);
@@ -832,7 +848,8 @@ impl TestCluster {
         })
     }
 
-    pub(crate) fn meta_leader(&self) -> Option<usize> {
+    /// The server that leads the meta group and is not cut off.
+    pub fn meta_leader(&self) -> Option<usize> {
         let leads = |shards: &[ServerShard]| {
             shards
                 .first()
@@ -883,7 +900,7 @@ impl TestCluster {
     }
 
     /// From now on every turn is over at once.
-    pub(crate) fn shorten_turns(&mut self) {
+    pub fn shorten_turns(&mut self) {
         self.router.has_short_turns = true;
     }
 
@@ -1059,7 +1076,7 @@ impl TestCluster {
     }
 
     /// Lets time go on.
-    pub(crate) fn run_for(&mut self, time: Duration) {
+    pub fn run_for(&mut self, time: Duration) {
         let end = self.now.saturating_add(time);
         self.settle();
         while self.now < end {
@@ -1086,7 +1103,7 @@ impl TestCluster {
     }
 
     /// A subscription of a client of that server.
-    pub(crate) fn subscribe(&mut self, server: usize, subject: &str) -> usize {
+    pub fn subscribe(&mut self, server: usize, subject: &str) -> usize {
         self.clients += 1;
         self.router.subscriptions.push(Subscription {
             server,
@@ -1099,24 +1116,37 @@ impl TestCluster {
         self.clients
     }
 
+    /// A subscription of a client of the system account.
+    pub fn subscribe_as_system(&mut self, server: usize, subject: &str) -> usize {
+        let client = self.subscribe(server, subject);
+        self.router.subscriptions.last_mut().expect("it was added").account = SYSTEM.to_owned();
+        client
+    }
+
+    /// Publishes as a client of the system account.
+    pub fn publish_as_system(&mut self, server: usize, subject: &str, reply: &str, body: &[u8]) {
+        self.publish_bytes(server, subject, reply, Bytes::copy_from_slice(body));
+        let Sent { account, .. } = self.router.queue.back_mut().expect("the message");
+        *account = SYSTEM.to_owned();
+    }
+
+    /// Ends the subscription of a client.
+    pub fn unsubscribe(&mut self, client: usize) {
+        self.router.subscriptions.retain(|found| found.to != To::Client(client));
+    }
+
     /// What came for it.
     pub(crate) fn take(&mut self, client: usize) -> Vec<Incoming> {
         self.take_routed(client).into_iter().map(|(_, message)| message).collect()
     }
 
     /// Takes the messages that came for a client, with the subjects that they were sent to.
-    pub(crate) fn take_routed(&mut self, client: usize) -> Vec<(String, Incoming)> {
+    pub fn take_routed(&mut self, client: usize) -> Vec<(String, Incoming)> {
         self.router.arrived.remove(&client).unwrap_or_default().into()
     }
 
-    pub(crate) fn publish(
-        &mut self,
-        server: usize,
-        subject: &str,
-        reply: &str,
-        header: &str,
-        body: &str,
-    ) {
+    /// Publishes as a client of a server. `header` is empty or a complete header block.
+    pub fn publish(&mut self, server: usize, subject: &str, reply: &str, header: &str, body: &str) {
         let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         self.router.queue.push_back(Sent {
             server,
@@ -1133,13 +1163,7 @@ impl TestCluster {
     }
 
     /// Publishes a payload that is no text.
-    pub(crate) fn publish_bytes(
-        &mut self,
-        server: usize,
-        subject: &str,
-        reply: &str,
-        payload: Bytes,
-    ) {
+    pub fn publish_bytes(&mut self, server: usize, subject: &str, reply: &str, payload: Bytes) {
         self.publish(server, subject, reply, "", "");
         self.router.queue.back_mut().expect("the message").message.payload = payload;
     }
@@ -1166,7 +1190,8 @@ impl TestCluster {
         response
     }
 
-    pub(crate) fn log(&self) -> String {
+    /// The lines that all servers have logged.
+    pub fn log(&self) -> String {
         self.router.log.join("\n")
     }
 }

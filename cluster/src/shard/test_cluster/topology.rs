@@ -1,85 +1,15 @@
-//! Simulated servers that differ: several clusters, tags, limits, servers that join later, clients
-//! of the system account, and subjects that the network drops.
+//! Simulated servers that differ: several clusters, tags, limits, servers that join later, and
+//! subjects that the network drops.
 
-use super::{ACCOUNT, META_SHARD, SYSTEM, Sent, TestCluster, To, name};
+use super::{ACCOUNT, META_SHARD, Profile, TestCluster, To};
 use crate::meta::assignments::Assignments;
 use crate::meta::op::Op;
 use crate::shard::{ClusterContext, ClusterState, Settings};
 use bytes::Bytes;
 use jetstream::api::responses::AccountLimits;
 use jetstream::disk::SimDisk;
-use jetstream::shard::{AccountSpec, DetailOptions, Tiers};
+use jetstream::shard::AccountSpec;
 use serde_json::{Value, json};
-
-/// The configuration of one server.
-#[derive(Clone)]
-pub(crate) struct Profile {
-    /// Change it before a start, for the server to get a new id as a real one does.
-    pub id_suffix: &'static str,
-    pub cluster: String,
-    /// Every server also has its own name and that of its cluster as tags.
-    pub tags: Vec<String>,
-    /// The shards that hold streams.
-    pub shards: usize,
-    /// The server speaks none of the protocols that we have added, as a Go server. How such a
-    /// server differs within RAFT is simulated in `crate::raft::sim::go_member`.
-    pub is_like_go: bool,
-    pub max_memory: i64,
-    pub max_store: i64,
-    /// The limits of the account; `None` turns its JetStream off.
-    pub limits: Option<AccountLimits>,
-    /// The account has `cluster_traffic: owner`.
-    pub owns_cluster_traffic: bool,
-    /// The `flags` in its statistics.
-    pub flags: u64,
-    /// The other clusters, the nearest first.
-    pub nearest: Vec<String>,
-    /// The server is a leafnode that extends the domain of its hub.
-    pub extends_hub: bool,
-    /// The servers that its routes and gateways name, if that differs from the other servers.
-    pub expected_servers: Option<u32>,
-    /// Changes further settings of the engine.
-    pub configure: fn(&mut jetstream::shard::Settings),
-}
-
-impl Default for Profile {
-    fn default() -> Profile {
-        Profile {
-            id_suffix: "",
-            cluster: "C".to_owned(),
-            tags: Vec::new(),
-            shards: 1,
-            is_like_go: false,
-            max_memory: 1 << 30,
-            max_store: 1 << 40,
-            limits: Some(AccountLimits::UNLIMITED),
-            owns_cluster_traffic: false,
-            flags: 7,
-            nearest: Vec::new(),
-            extends_hub: false,
-            expected_servers: None,
-            configure: |_| {},
-        }
-    }
-}
-
-impl Profile {
-    /// The servers of the clusters `C0`, `C1`, … with these sizes.
-    pub(crate) fn clusters(sizes: &[usize]) -> Vec<Profile> {
-        let cluster = |(number, size): (usize, &usize)| {
-            vec![Profile { cluster: format!("C{number}"), ..Profile::default() }; *size]
-        };
-        sizes.iter().enumerate().flat_map(cluster).collect()
-    }
-
-    pub(super) fn all_tags(&self, server: usize) -> Vec<String> {
-        [&self.tags[..], &[name(server), self.cluster.clone()]].concat()
-    }
-
-    pub(super) fn account_limits(&self) -> Option<Tiers> {
-        self.limits.map(|limits| Tiers::from([(String::new(), limits)]))
-    }
-}
 
 impl TestCluster {
     /// The clusters `C0`, `C1`, … with these sizes. Servers are numbered across them.
@@ -146,31 +76,6 @@ impl TestCluster {
     /// Ends all losses of [`TestCluster::drop_messages`].
     pub(crate) fn drop_nothing(&mut self) {
         self.router.dropped.clear();
-    }
-
-    /// A subscription of a client of the system account.
-    pub(crate) fn subscribe_as_system(&mut self, server: usize, subject: &str) -> usize {
-        let client = self.subscribe(server, subject);
-        self.router.subscriptions.last_mut().expect("it was added").account = SYSTEM.to_owned();
-        client
-    }
-
-    /// Publishes as a client of the system account.
-    pub(crate) fn publish_as_system(
-        &mut self,
-        server: usize,
-        subject: &str,
-        reply: &str,
-        body: &[u8],
-    ) {
-        self.publish_bytes(server, subject, reply, Bytes::copy_from_slice(body));
-        let Sent { account, .. } = self.router.queue.back_mut().expect("the message");
-        *account = SYSTEM.to_owned();
-    }
-
-    /// Ends the subscription of a client.
-    pub(crate) fn unsubscribe(&mut self, client: usize) {
-        self.router.subscriptions.retain(|found| found.to != To::Client(client));
     }
 
     /// The subjects that the servers themselves subscribe to, sorted.
@@ -258,28 +163,5 @@ impl TestCluster {
     pub(crate) fn propose_to_meta(&mut self, op: &Op) {
         self.publish_as_system(self.any(), "$NRG.P._meta_", "", &op.encode());
         self.run_for(std::time::Duration::ZERO);
-    }
-
-    /// The account as `/jsz` of one server shows it, with streams and consumers.
-    pub(crate) fn jsz(&mut self, server: usize) -> Value {
-        let wanted = DetailOptions {
-            accounts: true,
-            streams: true,
-            consumers: true,
-            direct_consumers: true,
-            ..DetailOptions::default()
-        };
-        let mut parts = Vec::new();
-        self.drive_all(server, |member, now, out| {
-            let mut part =
-                member.engine_mut().account_detail(ACCOUNT, &wanted, &Default::default(), now, out);
-            part.iter_mut().for_each(|part| member.add_cluster_details(part, true, now));
-            assert!(part.as_ref().is_none_or(|part| part.rest.is_none()), "too many for one part");
-            parts.extend(part);
-        });
-        json!(parts.into_iter().reduce(|mut whole, part| {
-            whole.stream_detail.extend(part.stream_detail);
-            whole
-        }))
     }
 }
