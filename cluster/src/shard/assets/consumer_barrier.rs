@@ -334,7 +334,7 @@ mod tests {
             let (mut is_created, mut acknowledged) = (false, BTreeSet::new());
             for elapsed in (0..pause_millis + 3_000).step_by(100) {
                 if elapsed == pause_millis {
-                    cluster.resume();
+                    cluster.resume_with_clients_first(1);
                 }
                 is_created |= cluster.take_json(created).iter().any(|it| error_code(it) == 0);
                 if is_created {

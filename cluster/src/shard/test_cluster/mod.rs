@@ -400,8 +400,10 @@ pub struct TestCluster {
     pub old_servers: Vec<usize>,
     /// A server whose streams start jobs only in [`TestCluster::run_one_job`].
     pub saturated: Option<usize>,
-    /// A server whose process is suspended, and the messages that wait in its sockets.
-    paused: Option<(usize, Vec<(To, Sent)>)>,
+    /// A client's request without a subscriber gets status 503, as on a real server.
+    pub reports_no_responders: bool,
+    /// The paused servers, with the messages and jobs that wait for each.
+    paused: BTreeMap<usize, Vec<Pending<(To, Sent)>>>,
     /// The timers and thresholds of all servers.
     settings: Settings,
     /// What differs between them. A change takes effect at the next start; one of tags with the
@@ -461,7 +463,8 @@ impl TestCluster {
             starts: seed,
             old_servers: Vec::new(),
             saturated: None,
-            paused: None,
+            reports_no_responders: false,
+            paused: BTreeMap::new(),
             settings,
             profiles,
             told: now,
@@ -582,6 +585,7 @@ impl TestCluster {
     pub fn kill(&mut self, server: usize, power: bool) {
         self.is_healthy.set(false);
         self.members[server].clear();
+        self.paused.remove(&server);
         self.woken.retain(|(other, _)| *other != server);
         self.router.transit.take_all(server);
         self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
@@ -613,6 +617,41 @@ impl TestCluster {
             });
             cluster.kill(server, false);
         });
+    }
+
+    /// Freezes a server, as `SIGSTOP` does. Its subscriptions stay, and messages wait for it.
+    pub fn pause(&mut self, server: usize) {
+        self.settle();
+        self.paused.entry(server).or_default();
+    }
+
+    /// Lets a paused server continue.
+    pub fn resume(&mut self, server: usize) {
+        for pending in self.paused.remove(&server).unwrap_or_default() {
+            self.advance(server, pending);
+        }
+        self.tick();
+    }
+
+    /// Lets a paused server continue. It reads the connection of the clients' account first, and
+    /// handles those messages before the system account's and before any of its timers.
+    #[cfg(test)]
+    pub(crate) fn resume_with_clients_first(&mut self, server: usize) {
+        self.settle();
+        let waiting = self.paused.remove(&server).expect("a paused server");
+        let (clients, others): (Vec<_>, Vec<_>) = waiting.into_iter().partition(
+            |pending| matches!(pending, Pending::Message((_, sent)) if sent.account != SYSTEM),
+        );
+        for connection in [clients, others] {
+            connection.into_iter().for_each(|pending| self.advance(server, pending));
+            self.settle();
+        }
+    }
+
+    /// The servers that run and are not paused.
+    fn active(&self) -> Vec<usize> {
+        let is_active = |server: &usize| self.runs(*server) && !self.paused.contains_key(server);
+        (0..self.servers()).filter(is_active).collect()
     }
 
     /// Ends a server, and gives it an empty disk.
@@ -805,29 +844,6 @@ impl TestCluster {
         }
     }
 
-    /// Suspends an idle server, like `SIGSTOP`. The other servers still see its subscriptions.
-    pub(crate) fn pause(&mut self, server: usize) {
-        self.settle();
-        self.paused = Some((server, Vec::new()));
-    }
-
-    /// Lets the paused server continue. It reads the connection of the clients' account first, and
-    /// handles those messages before any of its timers.
-    pub(crate) fn resume(&mut self) {
-        self.settle();
-        let (server, waiting) = self.paused.take().expect("a paused server");
-        let (system, clients): (Vec<_>, Vec<_>) =
-            waiting.into_iter().partition(|(_, sent)| sent.account == SYSTEM);
-        for connection in [clients, system] {
-            connection.into_iter().for_each(|(to, sent)| self.arrive(server, to, sent));
-            self.settle();
-        }
-    }
-
-    fn is_paused(&self, server: usize) -> bool {
-        self.paused.as_ref().is_some_and(|(paused, _)| *paused == server)
-    }
-
     /// As [`TestCluster::running`].
     pub(crate) fn member(&mut self, server: usize) -> &mut ServerShard {
         let shard = self.holder(server, "S");
@@ -863,10 +879,7 @@ impl TestCluster {
     /// Servers publish their statistics.
     pub(crate) fn notify(&mut self) {
         self.told = self.now;
-        for server in 0..self.members.len() {
-            if !self.runs(server) || self.is_paused(server) {
-                continue;
-            }
+        for server in self.active() {
             let profile = &self.profiles[server];
             let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
             let id = format!("ID{server}{}", profile.id_suffix);
@@ -945,7 +958,11 @@ impl TestCluster {
     pub(crate) fn deliver_queued(&mut self) -> bool {
         let has_any = !self.router.queue.is_empty();
         while let Some(sent) = self.router.queue.pop_front() {
-            for (server, to) in self.router.receivers(&sent) {
+            let receivers = self.router.receivers(&sent);
+            if receivers.is_empty() && self.reports_no_responders {
+                self.report_no_responders(&sent);
+            }
+            for (server, to) in receivers {
                 // Each account has its connection, and RAFT's inboxes may be on another one than
                 // its subjects.
                 let kind = if sent.account == SYSTEM {
@@ -954,14 +971,38 @@ impl TestCluster {
                     0
                 };
                 let ends = (sent.server, server);
+                let bytes = sent.to.len() + sent.message.header.len() + sent.message.payload.len();
                 if let Some((to, sent)) =
-                    self.router.transit.send(ends, kind, (to, sent.clone()), self.now)
+                    self.router.transit.send(ends, kind, (to, sent.clone()), bytes, self.now)
                 {
                     self.arrive(server, to, sent);
                 }
             }
         }
         has_any
+    }
+
+    /// Answers a client's request with status 503.
+    fn report_no_responders(&mut self, request: &Sent) {
+        let Sent { server, from: None, account, message: Incoming { reply, .. }, .. } = request
+        else {
+            return;
+        };
+        let status = Incoming {
+            subject: reply.clone(),
+            reply: Bytes::new(),
+            header: Bytes::from_static(b"NATS/1.0 503\r\n\r\n"),
+            payload: Bytes::new(),
+        };
+        for found in &self.router.subscriptions {
+            if let To::Client(id) = found.to
+                && (found.server, &found.account) == (*server, account)
+                && !reply.is_empty()
+                && match_literal(reply, found.subject.as_bytes())
+            {
+                self.router.arrived.entry(id).or_default().push_back((text(reply), status.clone()));
+            }
+        }
     }
 
     /// Lets a shard do what follows from its input. Returns whether there was anything.
@@ -1002,8 +1043,8 @@ impl TestCluster {
     }
 
     fn arrive(&mut self, server: usize, to: To, sent: Sent) {
-        if let Some((_, waiting)) = self.paused.as_mut().filter(|(paused, _)| *paused == server) {
-            return waiting.push((to, sent));
+        if let Some(waiting) = self.paused.get_mut(&server) {
+            return waiting.push(Pending::Message((to, sent)));
         }
         match to {
             To::Client(id) => {
@@ -1023,6 +1064,9 @@ impl TestCluster {
 
     /// Takes the next step of a message, a job or an order.
     fn advance(&mut self, server: usize, pending: Pending<(To, Sent)>) {
+        if let Some(waiting) = self.paused.get_mut(&server) {
+            return waiting.push(pending);
+        }
         match pending {
             Pending::Message((to, sent)) => self.arrive(server, to, sent),
             Pending::Job(shard, mut work) => {
@@ -1047,7 +1091,7 @@ impl TestCluster {
         for ((server, shard, id), (account, subject, known)) in self.router.watched.clone() {
             let port = Port { router: &mut self.router, server, shard };
             let is_there = port.has_interest(&account, subject.as_bytes());
-            if is_there != known {
+            if is_there != known && !self.paused.contains_key(&server) {
                 self.router.watched.insert((server, shard, id), (account, subject, is_there));
                 self.drive(server, shard, |member, now, port| {
                     member.engine_mut().interest_changed(id, is_there, now, port)
@@ -1057,10 +1101,7 @@ impl TestCluster {
     }
 
     fn tick(&mut self) {
-        for server in 0..self.members.len() {
-            if self.is_paused(server) {
-                continue;
-            }
+        for server in self.active() {
             for shard in 0..self.members[server].len() {
                 if self.members[server][shard]
                     .next_deadline()
@@ -1080,7 +1121,7 @@ impl TestCluster {
         let end = self.now.saturating_add(time);
         self.settle();
         while self.now < end {
-            let deadlines = (0..self.servers()).filter_map(|server| self.deadline_of(server));
+            let deadlines = self.active().into_iter().filter_map(|server| self.deadline_of(server));
             let next =
                 deadlines.chain(self.router.transit.next_deadline()).min().unwrap_or(end).min(end);
             let least = self.now.saturating_add(Duration::from_millis(1));

@@ -41,6 +41,10 @@ pub struct Transit<M> {
     pub cuts: BTreeSet<(usize, usize)>,
     /// Pairs of servers whose link carries only the system account. Only the first notices that.
     pub stalls: BTreeSet<(usize, usize)>,
+    /// The bytes per second that these servers can receive. Needs a `delay`.
+    pub bandwidth: BTreeMap<usize, u64>,
+    /// When the link of each server with a limited bandwidth has carried its backlog.
+    busy_until: BTreeMap<usize, Timestamp>,
     pending: BTreeMap<(Timestamp, u64), (usize, Pending<M>)>,
     last_arrival: BTreeMap<(usize, usize, usize), Timestamp>,
     count: u64,
@@ -57,6 +61,8 @@ impl<M> Default for Transit<M> {
             loss: 0,
             cuts: BTreeSet::new(),
             stalls: BTreeSet::new(),
+            bandwidth: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
             pending: BTreeMap::new(),
             last_arrival: BTreeMap::new(),
             count: 0,
@@ -76,19 +82,29 @@ impl<M> Transit<M> {
         (from, to): (usize, usize),
         kind: usize,
         message: M,
+        bytes: usize,
         now: Timestamp,
     ) -> Option<M> {
         if from == to || self.delay.is_zero() {
             return Some(message);
         }
         if self.random.below(1_000) >= self.loss {
-            let at = now.saturating_add(self.random.duration(self.delay));
+            let at = self.transmit(to, bytes, now).saturating_add(self.random.duration(self.delay));
             let last = self.last_arrival.entry((from, to, kind % CONNECTIONS)).or_default();
             *last = at.max(*last);
             let at = *last;
             self.add(at, to, Pending::Message(message));
         }
         None
+    }
+
+    /// Returns the time at which the link of a server has carried a further message.
+    fn transmit(&mut self, to: usize, bytes: usize, now: Timestamp) -> Timestamp {
+        let Some(rate) = self.bandwidth.get(&to) else { return now };
+        let busy_until = self.busy_until.entry(to).or_default();
+        let duration = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
+        *busy_until = now.max(*busy_until).saturating_add(duration);
+        *busy_until
     }
 
     /// Takes an order for a shard. Returns it if messages take no time; otherwise the shard is slow
