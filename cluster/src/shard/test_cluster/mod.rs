@@ -35,8 +35,7 @@ use transit::Pending;
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
 /// The subjects that a Go server does not subscribe to.
-const OWN_PROTOCOLS: [&str; 8] = [
-    "$JSC.KNOWS.",
+const OWN_PROTOCOLS: [&str; 7] = [
     "$JSC.PARKED.",
     "$JSC.PASSED.",
     "$JSC.PULLS.",
@@ -1050,6 +1049,11 @@ impl TestCluster {
             To::Client(id) => {
                 self.router.arrived.entry(id).or_default().push_back((sent.to, sent.message))
             }
+            // A Go server answers no question of the consumer barrier. The imitation still asks
+            // such questions, so it keeps the subscription for the answers.
+            To::Engine(..)
+                if self.profiles[server].is_like_go
+                    && match_literal(sent.to.as_bytes(), b"$JSC.KNOWS.*.ask") => {}
             To::Engine(shard, _, target) if shard < self.members[server].len() => {
                 let client = Client(self.user);
                 let sender: &dyn Requester =
