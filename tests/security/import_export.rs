@@ -360,6 +360,24 @@ fn mappings_of_the_exporting_account_apply_to_requests() {
 }
 
 #[test]
+fn mappings_of_the_importing_account_apply_to_responses() {
+    let server = Server::start(
+        "accounts { A { exports = [ {service: req} ], users = [ {user: a, password: p} ] }, \
+         B { imports = [ {service: {account: A, subject: req}} ], mappings { alias: real }, \
+         users = [ {user: b, password: p} ] } }",
+    );
+    let (mut a, mut b) = (user(&server, "a"), user(&server, "b"));
+    a.send("SUB req 1\r\n");
+    a.expect_nothing();
+    b.send("SUB alias 1\r\nSUB real 2\r\nPUB req alias 0\r\n\r\n");
+    let (line, _) = a.message();
+    let reply = line.split(' ').nth(3).expect("a reply subject");
+    a.send(format!("PUB {reply} 2\r\nok\r\n"));
+    assert!(b.message().0.starts_with("MSG real 2 "));
+    b.expect_nothing();
+}
+
+#[test]
 fn the_same_service_may_come_from_several_accounts() {
     let server = Server::start(
         "accounts { A { exports = [ {service: req} ], users = [ {user: a, password: p} ] }, \

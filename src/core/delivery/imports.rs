@@ -195,15 +195,8 @@ impl Fanout {
 
         let Some(importer) = import.importer() else { return false };
         let exporter = &import.exporter;
-        let mut subject = import.target(message.routed_by());
-        if let Some(mappings) = exporter.mappings() {
-            let mut mapped = Vec::new();
-            match mappings.map_into(&subject, || self.random_bits(), &mut mapped) {
-                Mapped::Unchanged => {}
-                // A dropped message gets an empty subject, which matches no subscription.
-                Mapped::Changed | Mapped::Dropped => subject = mapped,
-            }
-        }
+        let target = import.target(message.routed_by());
+        let subject = self.mapped(exporter, &target).unwrap_or(target);
 
         if let Err(refusal) = check_dead_letters(import, &importer, origin, &subject, message) {
             exporter.intervene(Intervention::ForeignDeadLetters, &subject);
@@ -477,7 +470,8 @@ impl Fanout {
             tail: message.tail.filter(|_| keeps_reply),
             ..*message
         };
-        let crossing = crossing.routed_to(reply);
+        let mapped = self.mapped(requestor, reply);
+        let crossing = crossing.routed_to(mapped.as_deref().unwrap_or(reply));
         let hop = Hop { export: Some(export.clone()), share: false, info: None, is_stored: false };
         // The requestor may be connected to any server, wherever the response came from.
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
@@ -522,6 +516,16 @@ impl Fanout {
         let hop = Hop { export: None, share: false, info: None, is_stored: false };
         let origin = &Origin { via: Via::Response, ..*origin };
         self.cross(stager, &publisher, hop, origin, &message.routed_to(&subject), share)
+    }
+
+    /// Applies the mappings of the account that a request or a response enters. Returns `None` if
+    /// the subject stays. A dropped message gets an empty subject, which matches no subscription.
+    fn mapped(&mut self, account: &Account, subject: &[u8]) -> Option<Vec<u8>> {
+        let mut mapped = Vec::new();
+        match account.mappings()?.map_into(subject, || self.random_bits(), &mut mapped) {
+            Mapped::Unchanged => None,
+            Mapped::Changed | Mapped::Dropped => Some(mapped),
+        }
     }
 
     fn went_through(&self, export: &Arc<ServiceExport>) -> bool {
