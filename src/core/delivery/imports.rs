@@ -19,7 +19,7 @@ use crate::core::peers::mqtt::{IMPORTED, MESSAGES_PREFIX, published};
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Stager;
-use jetstream::admission::{Cause, Via};
+use jetstream::admission::{Cause, Via, is_inbox};
 use jetstream::consumer::subjects::is_pull;
 use jetstream::headers::RELAYED_TO_SYSTEM;
 use jetstream::intervention::Intervention;
@@ -625,10 +625,16 @@ pub(super) fn through_stream_import<'a, 'o>(
         return None;
     }
 
+    // A stream may record the responses on inboxes, also if the import copies them to other subjects.
+    let is_recorded = origin.cause == Cause::Answer
+        && shadow.parent.is_of_stream()
+        && is_inbox(message.routed_by());
+    let cause = if is_recorded { Cause::Copy } else { origin.cause };
+
     let message = Message { far_reply: None, ..message.routed_to(subject) };
     let shows_forbidden = origin.shows_forbidden
         || message.exceeds_stream_imports(&shadow.import.exporter, &shadow.importer);
-    Some((Origin { via: Via::StreamImport, shows_forbidden, ..*origin }, message))
+    Some((Origin { cause, via: Via::StreamImport, shows_forbidden, ..*origin }, message))
 }
 
 /// The effect of tracing on a request to another account.

@@ -346,3 +346,26 @@ fn a_stream_records_the_replies_of_applications_and_the_answers_on_inboxes() {
     assert_eq!(info["state"]["subjects"], expected);
     server.wait_for_log(0, r#"unstored_answer, account "A", subject "replies.reader-far""#);
 }
+
+#[test]
+fn a_stream_records_the_answers_on_inboxes_that_it_imports_with_a_prefix() {
+    let accounts = r#"system_account: SYS, accounts {
+        SYS { users: [{ user: sys, password: p }] }
+        V { jetstream: true, users: [{ user: v, password: p }], exports: [{ stream: ">" }] }
+        A { jetstream: true, users: [{ user: a, password: p }],
+            imports: [{ stream: { account: V, subject: ">" }, prefix: seen }] }
+    }"#;
+    let server = single_leaf("S", Some(""), accounts, String::new());
+    let mut auditor = server.client_as(0, "a");
+    let subjects = ["seen._INBOX.audit", "seen.other"];
+    auditor.create_stream(json!({ "name": "S", "subjects": subjects, "no_ack": true }));
+
+    let mut client = server.client_as(0, "v");
+    client.send("$JS.API.INFO", "other", &[], b"");
+    client.send("$JS.API.INFO", "_INBOX.audit", &[], b"");
+
+    server.wait_for_log(0, r#"unstored_answer, account "A", subject "seen.other""#);
+    auditor.wait_for_messages("S", 1);
+    let info = auditor.api_ok("STREAM.INFO.S", json!({ "subjects_filter": ">" }));
+    assert_eq!(info["state"]["subjects"], json!({ "seen._INBOX.audit": 1 }));
+}
