@@ -1,0 +1,195 @@
+//! What the ledger knows about consumers, deliveries and acknowledgements.
+
+use super::rules::{Configs, ConsumerRules};
+use super::{Ledger, MessageId, NEXT_CHECK, Outcome, is_majority_lost};
+use crate::Time;
+use crate::violation::{Checked, require};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Default)]
+pub(super) struct Consumer {
+    pub configs: Configs<ConsumerRules>,
+    /// If the consumer exists now, the consumer has existed without a break since this time.
+    pub exists_since: Option<Time>,
+    /// The consumer was created after the last check.
+    pub is_new: bool,
+    /// A reset may have skipped the messages before this sequence.
+    pub skipped_below: u64,
+    /// The consumer may have forgotten the acknowledgements that were sent up to this time.
+    pub doubted_until: Option<Time>,
+    /// The servers that may have lost their replica since the last check.
+    pub losers: BTreeSet<usize>,
+    pub deliveries: BTreeMap<MessageId, Delivery>,
+}
+
+/// A message that a worker has received at least once.
+#[derive(Default)]
+pub(super) struct Delivery {
+    /// When the worker last acknowledged or terminated the message.
+    pub finished: Option<Time>,
+    pub confirmed: Option<Confirmation>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Confirmation {
+    /// The sequence of the acknowledged message. A source may store a message a second time.
+    sequence: u64,
+    pub sent: Time,
+    received: Time,
+}
+
+impl Consumer {
+    /// Records that the consumer may be deleted, or be replaced by another of the same name.
+    pub(super) fn interrupt(&mut self) {
+        self.configs.may_vanish = true;
+        self.exists_since = None;
+        self.doubt(NEXT_CHECK);
+    }
+
+    fn doubt(&mut self, until: Time) {
+        self.doubted_until = self.doubted_until.max(Some(until));
+    }
+
+    /// Whether the consumer must remember an acknowledgement that was sent at this time.
+    pub(super) fn remembers(&self, sent: Time) -> bool {
+        Some(sent) > self.doubted_until
+    }
+
+    /// Whether the consumer exists for certain.
+    pub(super) fn is_certain(&self) -> bool {
+        self.configs.is_certain() && self.configs.confirmed.is_some()
+    }
+
+    /// Records that a server may lose its replica of the consumer.
+    pub(super) fn lose(&mut self, server: usize, stream_replicas: u64, until: Time) {
+        let own = self.configs.seen.iter().map(|rules| rules.replicas).filter(|count| *count > 0);
+        self.losers.insert(server);
+        if is_majority_lost(&self.losers, own.fold(stream_replicas, u64::min)) {
+            self.doubt(until);
+            self.configs.may_vanish = true;
+            if !self.configs.always(|rules| rules.reads_backlog) {
+                self.exists_since = None;
+            }
+        }
+    }
+}
+
+impl Ledger {
+    /// The record of the consumer `STREAM.NAME`.
+    fn consumer(&mut self, asset: &str) -> &mut Consumer {
+        let (stream, name) = asset.split_once('.').expect("STREAM.NAME");
+        self.stream(stream).consumers.entry(name.to_owned()).or_default()
+    }
+
+    /// Records the creation or update of a consumer.
+    pub(crate) fn request_consumer(&mut self, asset: &str, config: &Value) {
+        let rules = ConsumerRules::new(config);
+        let consumer = self.consumer(asset);
+        if !consumer.is_certain() {
+            // The request may create a new consumer in the place of an earlier consumer.
+            consumer.exists_since = None;
+            if !consumer.configs.seen.is_empty() || !consumer.deliveries.is_empty() {
+                consumer.doubt(NEXT_CHECK);
+            }
+        }
+        if rules.is_ephemeral {
+            consumer.configs.may_vanish = true;
+        }
+        consumer.configs.request(Some(rules));
+    }
+
+    pub(crate) fn answer_consumer(&mut self, asset: &str, outcome: Outcome, now: Time) {
+        let (stream, _) = asset.split_once('.').expect("STREAM.NAME");
+        let may_be_of_former_stream = self.stream(stream).is_doubted(now);
+        let consumer = self.consumer(asset);
+        let is_first = consumer.configs.seen.len() == 1 && !consumer.configs.is_unknown;
+        consumer.configs.answer(outcome);
+        consumer.configs.may_vanish |= may_be_of_former_stream;
+        if outcome == Outcome::Confirmed && consumer.configs.unconfirmed.is_empty() {
+            consumer.exists_since.get_or_insert(now);
+            consumer.is_new |= is_first;
+        }
+    }
+
+    pub(crate) fn request_consumer_deletion(&mut self, asset: &str) {
+        let consumer = self.consumer(asset);
+        consumer.configs.request(None);
+        consumer.exists_since = None;
+        consumer.doubt(NEXT_CHECK);
+    }
+
+    pub(crate) fn answer_consumer_deletion(&mut self, asset: &str, outcome: Outcome) {
+        self.consumer(asset).configs.answer(outcome);
+    }
+
+    /// Records a reset to a sequence, or to the ack floor if `sequence` is 0.
+    pub(crate) fn reset_consumer(&mut self, asset: &str, sequence: u64) {
+        let consumer = self.consumer(asset);
+        consumer.doubt(NEXT_CHECK);
+        consumer.skipped_below = consumer.skipped_below.max(sequence);
+    }
+
+    /// Records and checks a delivery. The worker has subscribed to its inbox at `subscribed`.
+    pub(crate) fn delivered(
+        &mut self,
+        asset: &str,
+        message: &crate::Message,
+        (sequence, count): (u64, u64),
+        subscribed: Time,
+        now: Time,
+    ) -> Checked<Option<MessageId>> {
+        let (stream, _) = asset.split_once('.').expect("STREAM.NAME");
+        let subject = &message.subject;
+        let Some(id) = self.identify(stream, subject, &message.payload)? else { return Ok(None) };
+        self.stored(stream, id, sequence, now)?;
+
+        let consumer = self.consumer(asset);
+        let is_wanted = consumer.configs.ever(|rules| rules.matches(subject));
+        require!(
+            is_wanted,
+            WrongDelivery,
+            stream,
+            "{asset} has delivered {subject}, which no filter matches"
+        );
+        let is_allowed = consumer.configs.ever(|rules| count <= rules.max_deliver);
+        require!(
+            is_allowed,
+            WrongDelivery,
+            stream,
+            "{asset} has delivered sequence {sequence} {count} times"
+        );
+
+        // Only a delivery to a later subscription was certainly sent after the confirmation.
+        if let Some(confirmed) = consumer.deliveries.entry(id).or_default().confirmed {
+            let is_undone = confirmed.sequence == sequence
+                && confirmed.received < subscribed
+                && consumer.remembers(confirmed.sent);
+            require!(
+                !is_undone,
+                Redelivered,
+                stream,
+                "{asset} has delivered sequence {sequence} after a confirmed acknowledgement"
+            );
+        }
+        Ok(Some(id))
+    }
+
+    /// Records an acknowledgement or a termination before it is sent.
+    pub(crate) fn finished(&mut self, asset: &str, id: MessageId, now: Time) {
+        self.consumer(asset).deliveries.entry(id).or_default().finished = Some(now);
+    }
+
+    /// Records the confirmation of an acknowledgement that was sent at `sent`.
+    pub(crate) fn confirmed(
+        &mut self,
+        asset: &str,
+        id: MessageId,
+        sequence: u64,
+        sent: Time,
+        now: Time,
+    ) {
+        let delivery = self.consumer(asset).deliveries.entry(id).or_default();
+        delivery.confirmed = Some(Confirmation { sequence, sent, received: now });
+    }
+}

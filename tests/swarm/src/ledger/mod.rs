@@ -1,0 +1,598 @@
+//! The oracle: a record of what clients have asked and were told, and of the faults.
+//!
+//! The ledger is not a second server. The ledger does not order concurrent requests, and does not
+//! know where a replica is. For each message, the ledger only derives whether the message must
+//! stay, may stay or must go, and which consumers owe the message ([`fate`]). A request without a
+//! reply, or a fault that is documented to lose data, makes the affected messages uncertain. Later
+//! messages are certain again.
+//!
+//! A check ([`verify`]) compares the servers with those verdicts. The state that a check has
+//! accepted then replaces the history, so no uncertainty outlasts a check.
+//!
+//! Invariant: the runner sends one request to the API at a time. Each `request_` method is followed
+//! by its `answer_` method before the next `request_` method.
+
+mod consumers;
+mod fate;
+pub(crate) mod rules;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+pub(crate) use verify::{Certainty, Survey, SurveyedStream};
+
+use crate::violation::{Checked, require};
+use crate::{Kind, Time, Violation};
+use consumers::Consumer;
+use rules::{Configs, Retention, StreamRules, text};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+/// The position of a message in [`Ledger::messages`]. Each payload begins with this number.
+pub(crate) type MessageId = usize;
+
+/// The subject of a schedule's message ends with this token.
+pub(crate) const FIRED: &str = ".fired";
+
+/// The end of an interval that lasts until the next check.
+const NEXT_CHECK: Time = Time::MAX;
+
+/// How long after a fault a server may need to learn the current assignments.
+const CATCHES_UP_WITHIN: Duration = Duration::from_secs(12);
+
+/// What a client has learned about its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Confirmed,
+    /// The request has had no effect.
+    Refused,
+    /// The request may take effect at any time before the next check.
+    Unknown,
+}
+
+/// What a fault takes from a server. Each loss includes the losses before it, except `Files`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Loss<'a> {
+    Memory,
+    /// What the process has not written yet.
+    Buffers,
+    /// What the process has not synced yet.
+    PageCache,
+    Disk,
+    /// The buffers, and any part of the message files of this stream.
+    Files(&'a str),
+}
+
+/// A message that a client has published, or that a schedule will produce.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Published {
+    pub subject: String,
+    pub payload_bytes: usize,
+    pub sent: Time,
+    pub headers: BTreeMap<String, String>,
+    /// The messages of the atomic batch that has this message; empty without a batch.
+    pub batch: Range<MessageId>,
+    /// The schedule that produces this message.
+    pub schedule: Option<MessageId>,
+}
+
+impl Published {
+    /// The stream that takes the subject.
+    fn stream(&self) -> &str {
+        self.subject.split('.').next().unwrap_or_default()
+    }
+
+    fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name).map(String::as_str)
+    }
+
+    fn time_to_live(&self) -> Option<Duration> {
+        let seconds = self.header("Nats-TTL")?.strip_suffix('s')?.parse().ok()?;
+        Some(Duration::from_secs(seconds))
+    }
+}
+
+/// What is known about one message in one stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Entry {
+    Unanswered,
+    Refused,
+    /// The stream had the message at some time between `since` and `until`.
+    Stored {
+        sequence: u64,
+        since: Time,
+        until: Time,
+    },
+    /// The stream did not have the message at the last check.
+    Absent,
+}
+
+/// A purge, the deletion of a message, or a rollup.
+#[derive(Clone, Debug)]
+struct Removal {
+    filter: String,
+    sequences: Range<u64>,
+    /// The request spares some of the matching messages.
+    keeps_some: bool,
+    /// The message that carries the rollup.
+    rollup: Option<MessageId>,
+    sent: Time,
+    /// The request takes no effect after this time.
+    settled: Time,
+    outcome: Outcome,
+}
+
+/// What a backup must bring back.
+#[derive(Default)]
+struct Backup {
+    /// The sequence of each message.
+    messages: BTreeMap<MessageId, u64>,
+    consumers: Vec<String>,
+}
+
+#[derive(Default)]
+struct Stream {
+    configs: Configs<StreamRules>,
+    /// A mirror or source has entries only for the messages from before the last check.
+    entries: BTreeMap<MessageId, Entry>,
+    removals: Vec<Removal>,
+    /// The stream may have lost what was sent up to these times: messages as well as removals.
+    doubts: Vec<Time>,
+    /// When a deletion was sent that was then confirmed, and that no restore has followed.
+    deleted: Option<Time>,
+    /// The servers that may have lost their replica since the last check.
+    losers: BTreeSet<usize>,
+    /// The stream may have had a single replica, whatever its configuration says.
+    was_restored: bool,
+    consumers: BTreeMap<String, Consumer>,
+    /// The origins that the stream had at the last check.
+    linked_origins: BTreeSet<String>,
+    lifetime: Lifetime,
+}
+
+/// What a check does not erase. The facts also outlast a deletion of the stream.
+#[derive(Default)]
+struct Lifetime {
+    /// The stream may have used a sequence twice.
+    has_rewound: bool,
+    /// The stream has had a message that removes others.
+    has_rollups: bool,
+    /// The stream has been a work queue that removes old jobs to store new jobs.
+    may_discard_jobs: bool,
+    shortest_duplicate_window: Option<Duration>,
+    /// The mirrors and sources that were configured to read the stream.
+    readers: BTreeSet<String>,
+    origins: BTreeSet<String>,
+    /// The destructive faults and operations, for [`Violation::history`].
+    events: BTreeSet<&'static str>,
+    backup: Backup,
+}
+
+impl Stream {
+    fn is_doubted(&self, since: Time) -> bool {
+        self.doubts.iter().any(|until| since <= *until)
+    }
+
+    fn doubt(&mut self, until: Time, event: &'static str) {
+        self.doubts.push(until);
+        self.lifetime.has_rewound = true;
+        self.lifetime.events.insert(event);
+    }
+
+    fn fewest_replicas(&self) -> u64 {
+        let fewest = self.configs.seen.iter().map(|rules| rules.replicas).min().unwrap_or(1);
+        if self.was_restored { 1 } else { fewest }
+    }
+}
+
+/// Whether fewer than a majority of the replicas remain.
+fn is_majority_lost(losers: &BTreeSet<usize>, replicas: u64) -> bool {
+    2 * losers.len() as u64 >= replicas
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Ledger {
+    is_standalone: bool,
+    /// The servers have a `sync_interval`.
+    syncs_late: bool,
+    messages: Vec<Published>,
+    streams: BTreeMap<String, Stream>,
+    /// The first message after the last check.
+    first_unchecked: MessageId,
+    /// Since the last check, there was a fault, or a leader or worker has changed. A delivery may
+    /// then be lost.
+    is_disturbed: bool,
+    /// Until this time, a server may still act on an assignment that was replaced.
+    lags_until: Time,
+}
+
+impl Ledger {
+    pub(crate) fn new(is_standalone: bool, syncs_late: bool) -> Ledger {
+        Ledger { is_standalone, syncs_late, ..Ledger::default() }
+    }
+
+    pub(crate) fn stream_names(&self) -> Vec<String> {
+        self.streams.keys().cloned().collect()
+    }
+
+    pub(crate) fn next_id(&self) -> MessageId {
+        self.messages.len()
+    }
+
+    /// The highest sequence that a stream is known to have given to a matching message.
+    pub(crate) fn last_sequence(&self, stream: &str, filter: &str) -> u64 {
+        let entries = self.streams.get(stream).into_iter().flat_map(|stream| &stream.entries);
+        let sequences = entries.filter_map(|(id, entry)| match entry {
+            Entry::Stored { sequence, .. }
+                if rules::matches(filter, &self.messages[*id].subject) =>
+            {
+                Some(*sequence)
+            }
+            _ => None,
+        });
+        sequences.max().unwrap_or(0)
+    }
+
+    /// Whether a stream has had exactly one replica since the last check.
+    pub(crate) fn is_unreplicated(&self, stream: &str) -> bool {
+        self.streams.get(stream).is_some_and(|it| it.configs.always(|rules| rules.replicas == 1))
+    }
+
+    /// The destructive events of a stream and of its origins; of all streams for an empty name.
+    pub(crate) fn history(&self, stream: &str) -> BTreeSet<&'static str> {
+        let streams = match stream {
+            "" => self.streams.values().collect(),
+            _ => self.with_origins(stream),
+        };
+        let events = streams.iter().flat_map(|it| it.lifetime.events.iter().copied());
+        events.chain(self.syncs_late.then_some("sync_interval")).collect()
+    }
+
+    /// A stream, and all streams that it has ever copied from, directly or not.
+    fn with_origins(&self, name: &str) -> Vec<&Stream> {
+        let Some(stream) = self.streams.get(name) else { return Vec::new() };
+        let origins = stream.lifetime.origins.iter().flat_map(|origin| self.with_origins(origin));
+        std::iter::once(stream).chain(origins).collect()
+    }
+
+    fn stream(&mut self, name: &str) -> &mut Stream {
+        self.streams.entry(name.to_owned()).or_default()
+    }
+
+    /// The time after which a change of assignments with this outcome has no further effect.
+    fn settled(&self, outcome: Outcome, now: Time) -> Time {
+        let may_lag = now < self.lags_until && !self.is_standalone;
+        if outcome == Outcome::Unknown || may_lag { NEXT_CHECK } else { now }
+    }
+
+    pub(crate) fn disturb(&mut self) {
+        self.is_disturbed = true;
+    }
+
+    /// Records a fault that ends at `end`.
+    pub(crate) fn fault(&mut self, end: Time) {
+        self.disturb();
+        self.lags_until = self.lags_until.max(end + CATCHES_UP_WITHIN);
+    }
+
+    pub(crate) fn is_disturbed(&self) -> bool {
+        self.is_disturbed
+    }
+
+    /// Adds a fault that excuses no loss to the history of all streams.
+    pub(crate) fn add_event(&mut self, event: &'static str) {
+        self.streams.values_mut().for_each(|stream| _ = stream.lifetime.events.insert(event));
+    }
+
+    /// Records the creation or update of a stream.
+    pub(crate) fn request_stream(&mut self, name: &str, config: &Value) {
+        let rules = StreamRules::new(config);
+        for origin in &rules.limits.origins {
+            self.stream(&origin.name).lifetime.readers.insert(name.to_owned());
+            self.stream(name).lifetime.origins.insert(origin.name.clone());
+        }
+        let stream = self.stream(name);
+        let shortest = stream.lifetime.shortest_duplicate_window.get_or_insert(Duration::MAX);
+        *shortest = rules.duplicate_window.min(*shortest);
+        stream.lifetime.has_rollups |= rules.has_markers;
+        stream.lifetime.may_discard_jobs |= rules.limits.retention == Retention::WorkQueue
+            && rules.removes_beyond() != (u64::MAX, u64::MAX);
+        stream.configs.request(Some(rules));
+    }
+
+    pub(crate) fn answer_stream(&mut self, name: &str, outcome: Outcome) {
+        self.stream(name).configs.answer(outcome);
+    }
+
+    pub(crate) fn request_stream_deletion(&mut self, name: &str) {
+        let stream = self.stream(name);
+        stream.configs.request(None);
+        stream.doubt(NEXT_CHECK, "deletion");
+        stream.linked_origins.clear();
+        stream.consumers.values_mut().for_each(Consumer::interrupt);
+    }
+
+    pub(crate) fn answer_stream_deletion(
+        &mut self,
+        name: &str,
+        outcome: Outcome,
+        sent: Time,
+        now: Time,
+    ) {
+        let settled = self.settled(outcome, now);
+        let stream = self.stream(name);
+        if outcome == Outcome::Confirmed && stream.configs.unconfirmed.len() == 1 {
+            stream.deleted = Some(sent);
+        }
+
+        stream.configs.answer(outcome);
+        // Faults may have added doubts meanwhile, but only a request adds an open doubt.
+        if let Some(doubt) = stream.doubts.iter_mut().rfind(|until| **until == NEXT_CHECK) {
+            *doubt = settled;
+        }
+    }
+
+    /// Records a purge or the deletion of a message. `request` is the body of the call.
+    pub(crate) fn request_removal(
+        &mut self,
+        name: &str,
+        is_purge: bool,
+        request: &Value,
+        now: Time,
+    ) {
+        let sequence = request["seq"].as_u64().unwrap_or(0);
+        let sequences = match (is_purge, sequence) {
+            (true, 0) => 0..u64::MAX,
+            (true, _) => 0..sequence,
+            (false, _) => sequence..sequence + 1,
+        };
+        self.stream(name).removals.push(Removal {
+            filter: text(&request["filter"]),
+            sequences,
+            keeps_some: request["keep"].is_u64(),
+            rollup: None,
+            sent: now,
+            settled: NEXT_CHECK,
+            outcome: Outcome::Unknown,
+        });
+    }
+
+    pub(crate) fn answer_removal(&mut self, name: &str, outcome: Outcome, now: Time) {
+        let removals = &mut self.stream(name).removals;
+        let removal = removals.iter_mut().rfind(|it| it.rollup.is_none()).expect("a request");
+        removal.outcome = outcome;
+        if outcome != Outcome::Unknown {
+            removal.settled = now;
+        }
+    }
+
+    /// Records a complete backup that was requested at `sent`.
+    pub(crate) fn backed_up(&mut self, name: &str, has_consumers: bool, sent: Time, now: Time) {
+        let messages = self.certainly_stored(name, sent, now);
+        let stream = self.stream(name);
+        let consumers = stream.consumers.iter().filter(|(_, it)| has_consumers && it.is_certain());
+        let consumers = consumers.map(|(name, _)| name.clone()).collect();
+        stream.lifetime.backup = Backup { messages, consumers };
+    }
+
+    /// Records a restore of the latest backup, which has this configuration.
+    pub(crate) fn request_restore(&mut self, name: &str, config: &Value) {
+        self.request_stream(name, config);
+        self.stream(name).was_restored = true;
+        self.rewind(name, "restore", NEXT_CHECK);
+    }
+
+    /// Returns the consumers that the restore must have brought back.
+    pub(crate) fn answer_restore(
+        &mut self,
+        name: &str,
+        outcome: Outcome,
+        now: Time,
+    ) -> Vec<String> {
+        let settled = self.settled(outcome, now);
+        let stream = self.stream(name);
+        stream.configs.answer(outcome);
+        if let Some(doubt) = stream.doubts.iter_mut().rfind(|until| **until == NEXT_CHECK) {
+            *doubt = settled;
+        }
+        if outcome != Outcome::Confirmed || stream.is_doubted(NEXT_CHECK) {
+            return Vec::new();
+        }
+
+        let since = now + Duration::from_nanos(1);
+        for (id, sequence) in &stream.lifetime.backup.messages {
+            stream.entries.insert(*id, Entry::Stored { sequence: *sequence, since, until: since });
+        }
+        stream.lifetime.backup.consumers.clone()
+    }
+
+    /// Records that the directory of an unreplicated stream was replaced by an older copy.
+    pub(crate) fn older_directory(&mut self, name: &str, now: Time) {
+        self.rewind(name, "older directory", now);
+    }
+
+    /// Records that a stream and its consumers may return to an earlier state.
+    fn rewind(&mut self, name: &str, event: &'static str, until: Time) {
+        let stream = self.stream(name);
+        stream.doubt(until, event);
+        stream.deleted = None;
+        stream.linked_origins.clear();
+        for consumer in stream.consumers.values_mut() {
+            consumer.interrupt();
+            consumer.configs.is_unknown = true;
+        }
+    }
+
+    /// Records the removal of a server from the peers of a stream and its consumers, or of a single
+    /// consumer. The removal copies nothing.
+    pub(crate) fn peer_removed(&mut self, name: &str, consumer: Option<&str>, server: usize) {
+        let stream = self.stream(name);
+        let replicas = stream.fewest_replicas();
+        stream.lifetime.events.insert("peer removal");
+        if consumer.is_none() {
+            stream.losers.insert(server);
+            if is_majority_lost(&stream.losers, replicas) {
+                stream.doubt(NEXT_CHECK, "loss by peer removal");
+            }
+        }
+        for (own_name, it) in &mut stream.consumers {
+            if consumer.is_none_or(|name| name == own_name) {
+                it.lose(server, replicas, NEXT_CHECK);
+            }
+        }
+    }
+
+    /// Records that a server loses data at some time between now and `until`.
+    pub(crate) fn lose(&mut self, server: usize, loss: Loss<'_>, event: &'static str, until: Time) {
+        for (name, stream) in &mut self.streams {
+            let configs = &stream.configs;
+            let syncs_late = self.syncs_late || configs.ever(|it| it.syncs_late);
+            let is_in_memory = configs.ever(|it| it.is_in_memory);
+            let writes_late = configs.ever(|it| it.writes_late);
+            let loses_everything = is_in_memory
+                || match loss {
+                    Loss::Memory => false,
+                    Loss::Buffers | Loss::Files(_) => writes_late,
+                    Loss::PageCache => writes_late || syncs_late,
+                    Loss::Disk => true,
+                };
+
+            let replicas = stream.fewest_replicas();
+            if loses_everything || loss == Loss::Files(name) {
+                stream.losers.insert(server);
+                stream.lifetime.events.insert(event);
+                if is_majority_lost(&stream.losers, replicas) {
+                    stream.doubt(until, "loss");
+                    stream.linked_origins.clear();
+                    // In a cluster, the meta group remembers the stream.
+                    stream.configs.may_vanish |=
+                        self.is_standalone && (is_in_memory || loss == Loss::Disk);
+                }
+            }
+            for consumer in stream.consumers.values_mut() {
+                if loses_everything || consumer.configs.ever(|it| it.is_in_memory) {
+                    consumer.lose(server, replicas, until);
+                }
+            }
+        }
+    }
+
+    /// Records a message before the message is sent. Its id is [`Ledger::next_id`].
+    pub(crate) fn publish(&mut self, message: Published) {
+        let id = self.next_id();
+        let stream = self.stream(message.stream());
+        stream.entries.insert(id, Entry::Unanswered);
+        if let Some(scope) = message.header("Nats-Rollup") {
+            stream.lifetime.has_rollups = true;
+            stream.removals.push(Removal {
+                filter: if scope == "sub" { message.subject.clone() } else { String::new() },
+                sequences: 0..u64::MAX,
+                keeps_some: false,
+                rollup: Some(id),
+                sent: message.sent,
+                settled: NEXT_CHECK,
+                outcome: Outcome::Unknown,
+            });
+        }
+        self.messages.push(message);
+    }
+
+    /// Records that a message was refused, together with the rest of its batch.
+    pub(crate) fn refused(&mut self, id: MessageId) -> Checked {
+        let name = self.messages[id].stream().to_owned();
+        for id in self.batch_of(id) {
+            let stream = self.stream(&name);
+            let before = stream.entries.insert(id, Entry::Refused);
+            require!(
+                !matches!(before, Some(Entry::Stored { .. })),
+                Kept,
+                &name,
+                "message {id} was stored, but its publisher was refused"
+            );
+            stream.removals.retain(|removal| removal.rollup != Some(id));
+        }
+        Ok(())
+    }
+
+    /// Records the acknowledgement of a publish.
+    pub(crate) fn acknowledged(&mut self, id: MessageId, sequence: u64, now: Time) -> Checked {
+        let name = self.messages[id].stream().to_owned();
+        self.stored(&name, id, sequence, now)
+    }
+
+    fn batch_of(&self, id: MessageId) -> Range<MessageId> {
+        let batch = &self.messages[id].batch;
+        if batch.is_empty() { id..id + 1 } else { batch.clone() }
+    }
+
+    /// Records evidence that a stream has stored a message: an acknowledgement, a delivery or a read.
+    fn stored(&mut self, name: &str, id: MessageId, sequence: u64, now: Time) -> Checked {
+        let (batch, since) = (self.batch_of(id), self.messages[id].sent);
+        let stream = self.stream(name);
+        match stream.entries.get(&id) {
+            Some(Entry::Unanswered) => {}
+            Some(Entry::Refused) => {
+                return Err(Violation::new(
+                    Kind::Kept,
+                    name,
+                    format!("message {id} was refused, but has sequence {sequence}"),
+                ));
+            }
+            Some(Entry::Stored { sequence: known, since, .. }) => {
+                let is_stable = *known == sequence || stream.is_doubted(*since);
+                let may_repeat = !stream.lifetime.origins.is_empty();
+                require!(
+                    is_stable || may_repeat,
+                    Changed,
+                    name,
+                    "message {id} has the sequences {known} and {sequence}"
+                );
+                return Ok(());
+            }
+            Some(Entry::Absent) | None => return Ok(()),
+        }
+
+        // One message of an atomic batch proves that the whole batch was stored.
+        for member in batch {
+            let sequence = (sequence + member as u64).saturating_sub(id as u64);
+            stream.entries.insert(member, Entry::Stored { sequence, since, until: now });
+            if let Some(rollup) = stream.removals.iter_mut().find(|it| it.rollup == Some(member)) {
+                rollup.sequences = 0..sequence;
+                rollup.settled = now;
+                rollup.outcome = Outcome::Confirmed;
+            }
+        }
+        Ok(())
+    }
+
+    /// The message that has this subject and payload; `None` for a delete marker.
+    fn identify(&self, stream: &str, subject: &str, payload: &[u8]) -> Checked<Option<MessageId>> {
+        if payload.is_empty() {
+            return Ok(None);
+        }
+        let digits = payload.iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let number: Option<MessageId> = String::from_utf8_lossy(&payload[..digits]).parse().ok();
+        // A schedule's message has the payload of the schedule, and the next id.
+        let id = number.map(|number| number + usize::from(subject.ends_with(FIRED)));
+        let is_intact = id.and_then(|id| self.messages.get(id)).is_some_and(|message| {
+            message.subject == subject
+                && message.payload_bytes == payload.len()
+                && payload[digits..] == padding(payload.len() - digits)
+        });
+        require!(
+            is_intact,
+            Changed,
+            stream,
+            "nobody has published message {id:?} like this on {subject}"
+        );
+        Ok(id)
+    }
+}
+
+/// What follows the number in a payload.
+pub(crate) fn padding(bytes: usize) -> Vec<u8> {
+    vec![b'.'; bytes]
+}

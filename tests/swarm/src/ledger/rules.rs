@@ -1,0 +1,262 @@
+//! The settings of streams and consumers that the ledger reasons about, and what the ledger knows
+//! about the settings in force.
+
+use super::Outcome;
+use serde_json::Value;
+use std::time::Duration;
+
+/// Whether a subject matches a filter. An empty filter matches every subject.
+pub(crate) fn matches(filter: &str, subject: &str) -> bool {
+    let mut tokens = subject.split('.');
+    for wanted in filter.split('.') {
+        match (wanted, tokens.next()) {
+            ("" | ">", Some(_)) => return true,
+            (_, Some(token)) if wanted == "*" || wanted == token => {}
+            _ => return false,
+        }
+    }
+    tokens.next().is_none()
+}
+
+/// A limit, or `u64::MAX` if there is no limit.
+fn limit(value: &Value) -> u64 {
+    value.as_u64().filter(|limit| *limit > 0).unwrap_or(u64::MAX)
+}
+
+pub(crate) fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+pub(crate) fn elements(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Retention {
+    Limits,
+    Interest,
+    WorkQueue,
+}
+
+/// The stream that a mirror or source reads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Origin {
+    pub name: String,
+    pub filter: String,
+}
+
+/// The settings of a stream that the server must report as they were requested.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Limits {
+    pub retention: Retention,
+    pub messages: u64,
+    pub bytes: u64,
+    pub messages_per_subject: u64,
+    pub origins: Vec<Origin>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct StreamRules {
+    pub limits: Limits,
+    pub max_age: Duration,
+    pub duplicate_window: Duration,
+    pub replicas: u64,
+    pub is_mirror: bool,
+    /// A limit makes the stream refuse new messages instead of removing old messages.
+    pub discards_new: bool,
+    /// The stream may refuse a valid message.
+    pub may_refuse: bool,
+    pub is_in_memory: bool,
+    /// The stream acknowledges a message before writing the message.
+    pub writes_late: bool,
+    /// The stream acknowledges a message before syncing the message.
+    pub syncs_late: bool,
+    pub has_markers: bool,
+    pub has_strong_reads: bool,
+}
+
+impl StreamRules {
+    pub(super) fn new(config: &Value) -> StreamRules {
+        let is_mirror = config["mirror"].is_object();
+        let origins = elements(&config["sources"]).chain(is_mirror.then_some(&config["mirror"]));
+        let origin =
+            |it: &Value| Origin { name: text(&it["name"]), filter: text(&it["filter_subject"]) };
+        let limits = Limits {
+            retention: match config["retention"].as_str() {
+                Some("interest") => Retention::Interest,
+                Some("workqueue") => Retention::WorkQueue,
+                _ => Retention::Limits,
+            },
+            messages: limit(&config["max_msgs"]),
+            bytes: limit(&config["max_bytes"]),
+            messages_per_subject: limit(&config["max_msgs_per_subject"]),
+            origins: origins.map(origin).collect(),
+        };
+
+        let max_age = Duration::from_nanos(limit(&config["max_age"]));
+        let window = config["duplicate_window"].as_u64().filter(|nanos| *nanos > 0);
+        let discards_new = config["discard"] == "new";
+        let sync_interval = config["metadata"]["sync_interval"].as_str();
+        StreamRules {
+            limits,
+            max_age,
+            duplicate_window: window
+                .map_or(Duration::from_secs(120), Duration::from_nanos)
+                .min(max_age),
+            replicas: config["num_replicas"].as_u64().unwrap_or(1).max(1),
+            is_mirror,
+            discards_new,
+            may_refuse: discards_new
+                || config["sealed"] == true
+                || limit(&config["max_msg_size"]) < u64::MAX,
+            is_in_memory: config["storage"] == "memory",
+            writes_late: config["persist_mode"] == "async",
+            syncs_late: sync_interval.is_some_and(|interval| interval != "always"),
+            has_markers: limit(&config["subject_delete_marker_ttl"]) < u64::MAX,
+            has_strong_reads: config["metadata"]["read_consistency"] == "strong",
+        }
+    }
+
+    /// The messages and the bytes beyond which the stream removes old messages. A stream with
+    /// `discard: new` keeps its messages, even above a lowered limit.
+    pub(super) fn removes_beyond(&self) -> (u64, u64) {
+        if self.discards_new {
+            (u64::MAX, u64::MAX)
+        } else {
+            (self.limits.messages, self.limits.bytes)
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct ConsumerRules {
+    /// Empty if the consumer reads all subjects.
+    pub filters: Vec<String>,
+    /// The consumer also delivers the messages that are older than the consumer.
+    pub reads_backlog: bool,
+    pub start_sequence: u64,
+    pub max_deliver: u64,
+    /// The consumer repeats each delivery until a worker has acknowledged that very message.
+    pub is_reliable: bool,
+    /// 0 for the replicas of the stream.
+    pub replicas: u64,
+    pub is_in_memory: bool,
+    /// The server deletes the consumer when the consumer is inactive.
+    pub is_ephemeral: bool,
+}
+
+impl ConsumerRules {
+    pub(super) fn new(config: &Value) -> ConsumerRules {
+        let filters = elements(&config["filter_subjects"]).chain([&config["filter_subject"]]);
+        let is_ephemeral = text(&config["durable_name"]).is_empty();
+        let max_deliver = limit(&config["max_deliver"]);
+        let replicas = config["num_replicas"].as_u64().unwrap_or(0);
+        ConsumerRules {
+            filters: filters.map(text).filter(|filter| !filter.is_empty()).collect(),
+            reads_backlog: !["new", "last", "last_per_subject"]
+                .contains(&text(&config["deliver_policy"]).as_str()),
+            start_sequence: config["opt_start_seq"].as_u64().unwrap_or(0),
+            max_deliver,
+            is_reliable: config["ack_policy"] == "explicit" && max_deliver == u64::MAX,
+            replicas: if is_ephemeral { 1 } else { replicas },
+            is_in_memory: config["mem_storage"] == true,
+            is_ephemeral,
+        }
+    }
+
+    pub(super) fn matches(&self, subject: &str) -> bool {
+        self.filters.is_empty() || self.filters.iter().any(|filter| matches(filter, subject))
+    }
+}
+
+/// The configurations of a stream or consumer since the last check. `None` stands for an asset
+/// that does not exist.
+///
+/// The ledger does not track when a configuration was in force: a rule applies to a message only if
+/// all configurations in `seen` agree.
+#[derive(Clone, Debug)]
+pub(super) struct Configs<T> {
+    /// Every configuration that may have been in force.
+    pub seen: Vec<T>,
+    /// The configuration that was confirmed or observed last.
+    pub confirmed: Option<T>,
+    /// What unanswered requests may turn the configuration into.
+    pub unconfirmed: Vec<Option<T>>,
+    /// The asset may have disappeared without a request to delete the asset.
+    pub may_vanish: bool,
+    /// An older copy of the asset may have returned, so any configuration is possible.
+    pub is_unknown: bool,
+}
+
+impl<T> Default for Configs<T> {
+    fn default() -> Self {
+        Configs {
+            seen: Vec::new(),
+            confirmed: None,
+            unconfirmed: Vec::new(),
+            may_vanish: false,
+            is_unknown: false,
+        }
+    }
+}
+
+impl<T: Clone> Configs<T> {
+    pub(super) fn observed(config: Option<T>) -> Configs<T> {
+        Configs { seen: Vec::from_iter(config.clone()), confirmed: config, ..Configs::default() }
+    }
+
+    /// Records a request for a change, before the request is sent.
+    pub(super) fn request(&mut self, config: Option<T>) {
+        self.seen.extend(config.clone());
+        self.unconfirmed.push(config);
+    }
+
+    /// Records the outcome of the latest request.
+    pub(super) fn answer(&mut self, outcome: Outcome) {
+        if outcome == Outcome::Unknown {
+            return;
+        }
+        let config = self.unconfirmed.pop().expect("a request");
+        if outcome == Outcome::Confirmed {
+            self.confirmed = config;
+        } else if config.is_some() {
+            self.seen.pop();
+        }
+    }
+
+    /// Whether `confirmed` is the configuration in force.
+    pub(super) fn is_certain(&self) -> bool {
+        self.unconfirmed.is_empty() && !self.may_vanish && !self.is_unknown
+    }
+
+    /// Whether the replies leave room for a final configuration with this property.
+    pub(super) fn allows(&self, has_property: impl Fn(Option<&T>) -> bool) -> bool {
+        let mut possible = self.unconfirmed.iter().chain([&self.confirmed]);
+        self.is_unknown
+            || (self.may_vanish && has_property(None))
+            || possible.any(|config| has_property(config.as_ref()))
+    }
+
+    pub(super) fn always(&self, has_property: impl Fn(&T) -> bool) -> bool {
+        !self.ever(|config| !has_property(config))
+    }
+
+    pub(super) fn ever(&self, has_property: impl Fn(&T) -> bool) -> bool {
+        self.is_unknown || self.seen.iter().any(has_property)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::matches;
+
+    #[test]
+    fn a_filter_matches_by_tokens() {
+        for filter in ["", ">", "A.>", "A.*", "*.x", "A.x"] {
+            assert!(matches(filter, "A.x"), "{filter}");
+        }
+        for filter in ["A", "A.y", "A.x.>", "A.x.*", "B.>", "*"] {
+            assert!(!matches(filter, "A.x"), "{filter}");
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! The ledger must object to wrong servers. These tests show it histories without a server.
+
+use super::*;
+use crate::{Content, Message, StoredMessage};
+use serde_json::json;
+
+/// The stream `A` with the messages 0 to 2, acknowledged at second 2 with the sequences 1 to 3.
+struct History {
+    ledger: Ledger,
+    config: Value,
+    consumers: BTreeMap<String, Value>,
+}
+
+fn second(seconds: u64) -> Time {
+    Duration::from_secs(seconds)
+}
+
+impl History {
+    fn new(config: Value, consumer: Option<Value>) -> History {
+        let mut history =
+            History { ledger: Ledger::new(false, false), config, consumers: BTreeMap::new() };
+        history.ledger.request_stream("A", &history.config);
+        history.ledger.answer_stream("A", Outcome::Confirmed);
+        if let Some(config) = consumer {
+            history.ledger.request_consumer("A.c", &config);
+            history.ledger.answer_consumer("A.c", Outcome::Confirmed, second(0));
+            history.consumers.insert("c".to_owned(), json!({ "config": config }));
+        }
+        (0..3).for_each(|_| history.publish(1));
+        history
+    }
+
+    fn publish(&mut self, at: u64) {
+        let (id, subject) = (self.ledger.next_id(), "A.x".to_owned());
+        self.ledger.publish(Published {
+            subject,
+            payload_bytes: 1,
+            sent: second(at),
+            ..Published::default()
+        });
+        self.ledger.acknowledged(id, id as u64 + 1, second(at + 1)).expect("a new message");
+    }
+
+    fn deliver(&mut self, id: MessageId, at: u64) -> Option<Kind> {
+        let (message, numbers) = (Message::new("A.x", id.to_string()), (id as u64 + 1, 1));
+        self.ledger
+            .delivered("A.c", &message, numbers, second(at), second(at))
+            .err()
+            .map(|it| it.kind)
+    }
+
+    /// The violation if the stream holds these messages at second 100.
+    fn verify(&mut self, ids: &[MessageId], is_drained: bool) -> Option<Kind> {
+        let stored = |id: &MessageId| {
+            let message = StoredMessage {
+                subject: "A.x".into(),
+                payload: id.to_string().into(),
+                time: second(1),
+            };
+            (*id as u64 + 1, message)
+        };
+        let content = Content {
+            last_sequence: self.ledger.next_id() as u64,
+            messages: ids.iter().map(stored).collect(),
+        };
+        let stream = SurveyedStream::new(self.config.clone(), 1, content, self.consumers.clone());
+        let survey =
+            Survey { streams: [("A".to_owned(), stream)].into(), is_drained, ..Survey::default() };
+        self.ledger.verify(&survey, second(100)).err().map(|violation| violation.kind)
+    }
+}
+
+#[test]
+fn limits_decide_exactly_which_messages_stay() {
+    for (config, ids, expected) in [
+        (json!({}), &[0, 1, 2][..], None),
+        (json!({}), &[0, 2], Some(Kind::Lost)),
+        (json!({ "max_msgs": 2 }), &[1, 2], None),
+        (json!({ "max_msgs": 2 }), &[0, 1, 2], Some(Kind::Kept)),
+        (json!({ "max_msgs": 2 }), &[2], Some(Kind::Lost)),
+        (json!({ "max_msgs_per_subject": 1 }), &[1, 2], Some(Kind::Kept)),
+        (json!({ "max_age": 10_000_000_000_u64 }), &[], None),
+        (json!({ "max_age": 10_000_000_000_u64 }), &[2], Some(Kind::Kept)),
+        (json!({ "max_age": 200_000_000_000_u64 }), &[1, 2], Some(Kind::Lost)),
+    ] {
+        assert_eq!(
+            History::new(config.clone(), None).verify(ids, false),
+            expected,
+            "{config} {ids:?}"
+        );
+    }
+}
+
+#[test]
+fn an_unanswered_purge_may_or_may_not_have_happened() {
+    for (outcome, if_full, if_empty) in [
+        (Outcome::Confirmed, Some(Kind::Kept), None),
+        (Outcome::Refused, None, Some(Kind::Lost)),
+        (Outcome::Unknown, None, None),
+    ] {
+        let mut history = History::new(json!({}), None);
+        history.ledger.request_removal("A", true, &json!({}), second(3));
+        history.ledger.answer_removal("A", outcome, second(4));
+        assert_eq!(
+            [history.verify(&[0, 1, 2], false), history.verify(&[], false)],
+            [if_full, if_empty]
+        );
+    }
+}
+
+#[test]
+fn only_the_loss_of_a_majority_excuses_messages_and_never_later_ones() {
+    let mut history = History::new(json!({ "num_replicas": 3, "storage": "memory" }), None);
+    history.ledger.lose(0, Loss::Memory, "restart", second(3));
+    assert_eq!(history.verify(&[], false), Some(Kind::Lost));
+    history.ledger.lose(1, Loss::Memory, "restart", second(4));
+    assert_eq!(history.verify(&[], false), None);
+    history.publish(5);
+    assert_eq!([history.verify(&[], false), history.verify(&[3], false)], [Some(Kind::Lost), None]);
+}
+
+#[test]
+fn an_interest_stream_keeps_a_message_until_its_consumer_has_finished() {
+    let consumer = json!({ "durable_name": "c", "ack_policy": "explicit" });
+    let mut history = History::new(json!({ "retention": "interest" }), Some(consumer));
+    assert_eq!(history.verify(&[1, 2], false), Some(Kind::Lost));
+
+    assert_eq!(history.deliver(0, 3), None);
+    history.ledger.finished("A.c", 0, second(3));
+    history.ledger.confirmed("A.c", 0, 1, second(3), second(4));
+    assert_eq!(history.verify(&[0, 1, 2], false), Some(Kind::Kept));
+    assert_eq!(history.verify(&[1, 2], false), None);
+    assert_eq!(history.verify(&[1, 2], true), Some(Kind::NotDelivered));
+    assert_eq!(history.deliver(0, 5), Some(Kind::Redelivered));
+}

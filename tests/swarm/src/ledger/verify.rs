@@ -1,0 +1,411 @@
+//! Compares what the servers show with the ledger's verdicts.
+
+use super::consumers::Consumer;
+use super::fate::{Fate, Judge};
+use super::rules::{Configs, ConsumerRules, StreamRules, matches, text};
+use super::{Entry, Ledger, MessageId, NEXT_CHECK, Stream};
+use crate::violation::{Checked, require};
+use crate::{Content, Kind, Problem, Time, Violation};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// What healthy servers show.
+#[derive(Default)]
+pub(crate) struct Survey {
+    pub streams: BTreeMap<String, SurveyedStream>,
+    pub problems: Vec<Problem>,
+    /// Every consumer has a worker that acknowledges, and reports that nothing is pending.
+    pub is_drained: bool,
+}
+
+pub(crate) struct SurveyedStream {
+    pub(super) rules: StreamRules,
+    pub config: Value,
+    /// What every replica holds.
+    pub content: Content,
+    /// The info of each consumer that a client has created.
+    pub consumers: BTreeMap<String, Value>,
+}
+
+impl SurveyedStream {
+    /// `replicas` is below the configured number if a removed peer had no replacement.
+    pub(crate) fn new(
+        config: Value,
+        replicas: usize,
+        content: Content,
+        consumers: BTreeMap<String, Value>,
+    ) -> Self {
+        let rules = StreamRules { replicas: replicas as u64, ..StreamRules::new(&config) };
+        SurveyedStream { rules, config, content, consumers }
+    }
+}
+
+/// The number of verdicts of each kind, by subject, verdict and reason. The share of uncertain
+/// verdicts shows how weak the oracle is.
+pub(crate) type Certainty = BTreeMap<[&'static str; 3], u64>;
+
+type Present<'a> = BTreeMap<&'a str, BTreeMap<MessageId, u64>>;
+
+impl Ledger {
+    /// Checks a survey. An error may be transient, for example while a mirror catches up.
+    pub(crate) fn verify(&mut self, survey: &Survey, now: Time) -> Checked<Certainty> {
+        let present = self.identify_all(survey, now)?;
+        let judge = Judge::new(self, survey, &present, now);
+        let mut certainty = Certainty::default();
+        for (name, stream) in &self.streams {
+            let surveyed = survey.streams.get(name);
+            verify_assets(name, stream, surveyed)?;
+            let Some(surveyed) = surveyed else { continue };
+
+            self.verify_messages(&judge, name, &present[name.as_str()], &mut certainty)?;
+            self.verify_headers(name, surveyed, &present[name.as_str()])?;
+            self.verify_mirror(name, surveyed, &present)?;
+            if survey.is_drained {
+                for consumer in surveyed.consumers.keys() {
+                    self.verify_deliveries(&judge, name, consumer, &mut certainty)?;
+                }
+            }
+        }
+
+        for problem in survey.problems.iter().filter(|_| survey.is_drained) {
+            let Problem { kind, stream, cause } = problem;
+            require!(self.explains(&judge, problem), FalseProblem, stream, "{kind}: {cause}");
+        }
+        Ok(certainty)
+    }
+
+    /// Finds the sequence of each message in each stream, and learns from those sequences.
+    fn identify_all<'a>(&mut self, survey: &'a Survey, now: Time) -> Checked<Present<'a>> {
+        let mut present = Present::new();
+        for (name, surveyed) in &survey.streams {
+            let may_repeat = self.with_origins(name).iter().any(|it| it.lifetime.has_rewound);
+            let sequences = present.entry(name).or_default();
+            for (sequence, message) in &surveyed.content.messages {
+                let Some(id) = self.identify(name, &message.subject, &message.payload)? else {
+                    continue;
+                };
+                if let Some(first) = sequences.insert(id, *sequence) {
+                    let is_copy = name != self.messages[id].stream();
+                    require!(
+                        may_repeat && is_copy,
+                        Duplicated,
+                        name,
+                        "message {id} has the sequences {first} and {sequence}"
+                    );
+                }
+                self.stored(name, id, *sequence, now)?;
+            }
+        }
+        Ok(present)
+    }
+
+    fn verify_messages(
+        &self,
+        judge: &Judge<'_>,
+        name: &str,
+        present: &BTreeMap<MessageId, u64>,
+        certainty: &mut Certainty,
+    ) -> Checked {
+        for (id, message) in self.messages.iter().enumerate() {
+            let (fate, subject) = (judge.fate(name, id), &message.subject);
+            let entry = self.streams[name].entries.get(&id);
+            match (fate, present.get(&id)) {
+                (Fate::MustStay, None) => {
+                    let (kind, sequence) = match entry {
+                        Some(Entry::Stored { sequence, .. }) => {
+                            (Kind::Lost, format!(", sequence {sequence}"))
+                        }
+                        Some(_) => (Kind::NotFired, String::new()),
+                        None => (Kind::NotCopied, String::new()),
+                    };
+                    return Err(Violation::new(
+                        kind,
+                        name,
+                        format!("message {id} ({subject}{sequence}) is missing"),
+                    ));
+                }
+                (Fate::MustGo(reason), Some(sequence)) => {
+                    let text = format!(
+                        "message {id} ({subject}, sequence {sequence}) stays, although {reason}"
+                    );
+                    return Err(Violation::new(Kind::Kept, name, text));
+                }
+                _ => {}
+            }
+
+            if self.counts_in(name, id) {
+                let verdict = match fate {
+                    Fate::MustStay => ["messages", "must stay", ""],
+                    Fate::MayStay(reason) => ["messages", "uncertain", reason],
+                    Fate::MustGo(reason) => ["messages", "must go", reason],
+                };
+                *certainty.entry(verdict).or_default() += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a verdict counts towards the [`Certainty`]. The verdicts on old and refused messages,
+    /// and on the messages of unrelated streams, are trivial.
+    fn counts_in(&self, name: &str, id: MessageId) -> bool {
+        let message = &self.messages[id];
+        id >= self.first_unchecked
+            && self.streams[message.stream()].entries.get(&id) != Some(&Entry::Refused)
+            && self.streams_of(message).contains(name)
+    }
+
+    /// Checks the duplicate window and the expected sequences of the messages in their own stream.
+    fn verify_headers(
+        &self,
+        name: &str,
+        surveyed: &SurveyedStream,
+        present: &BTreeMap<MessageId, u64>,
+    ) -> Checked {
+        let stream = &self.streams[name];
+        let window = stream.lifetime.shortest_duplicate_window.unwrap_or(Duration::ZERO);
+        let by_sequence: BTreeMap<u64, MessageId> =
+            present.iter().map(|(id, at)| (*at, *id)).collect();
+        let mut last_with_id = BTreeMap::new();
+        let mut last_of_subject = BTreeMap::new();
+        let mut last = 0;
+        for (sequence, id) in by_sequence {
+            let (message, time) = (&self.messages[id], surveyed.content.messages[&sequence].time);
+            let before_on_subject = last_of_subject.insert(&message.subject, sequence).unwrap_or(0);
+            let before = std::mem::replace(&mut last, sequence);
+            if message.stream() != name || stream.lifetime.has_rewound {
+                continue;
+            }
+
+            if let Some(message_id) = message.header("Nats-Msg-Id")
+                && let Some(earlier) = last_with_id.insert(message_id, time)
+            {
+                require!(
+                    time >= earlier + window,
+                    Duplicated,
+                    name,
+                    "sequence {sequence} repeats the id {message_id}"
+                );
+            }
+            for (header, actual) in [
+                ("Nats-Expected-Last-Sequence", before),
+                ("Nats-Expected-Last-Subject-Sequence", before_on_subject),
+            ] {
+                let expected =
+                    message.header(header).and_then(|it| it.parse().ok()).unwrap_or(u64::MAX);
+                require!(
+                    actual <= expected,
+                    ExpectationIgnored,
+                    name,
+                    "sequence {sequence} has {header}: {expected}, but follows {actual}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn verify_mirror(
+        &self,
+        name: &str,
+        surveyed: &SurveyedStream,
+        present: &Present<'_>,
+    ) -> Checked {
+        let origin = text(&surveyed.config["mirror"]["name"]);
+        let Some(originals) = present.get(origin.as_str()) else { return Ok(()) };
+        if self.with_origins(&origin).iter().any(|it| it.lifetime.has_rewound) {
+            return Ok(());
+        }
+        for (id, sequence) in &present[name] {
+            let original = originals.get(id).unwrap_or(sequence);
+            require!(
+                original == sequence,
+                Changed,
+                name,
+                "message {id} has sequence {sequence}, but {original} in {origin}"
+            );
+        }
+        Ok(())
+    }
+
+    fn verify_deliveries(
+        &self,
+        judge: &Judge<'_>,
+        name: &str,
+        consumer_name: &str,
+        certainty: &mut Certainty,
+    ) -> Checked {
+        let Some(consumer) = self.streams[name].consumers.get(consumer_name) else { return Ok(()) };
+        let repeats = consumer.configs.always(|rules| rules.is_reliable);
+        for (id, message) in self.messages.iter().enumerate() {
+            let is_owed = judge.owes(name, consumer, id);
+            let delivery = consumer.deliveries.get(&id);
+            let is_done = delivery.is_some_and(|it| it.finished.is_some() || !repeats);
+            let verb = if delivery.is_some() { "redelivered" } else { "delivered" };
+            require!(
+                is_done || !is_owed,
+                NotDelivered,
+                name,
+                "{name}.{consumer_name} has not {verb} message {id} ({})",
+                message.subject
+            );
+
+            let is_later = consumer.exists_since.is_none_or(|since| since <= message.sent);
+            let is_wanted = is_later && consumer.configs.ever(|it| it.matches(&message.subject));
+            if self.counts_in(name, id) && (is_owed || is_wanted) {
+                let verdict = if is_owed { "owed" } else { "uncertain" };
+                *certainty.entry(["deliveries", verdict, ""]).or_default() += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the program gives a reason for a problem that remains after all faults have ended.
+    fn explains(&self, judge: &Judge<'_>, problem: &Problem) -> bool {
+        let name = problem.stream.as_str();
+        let Some(stream) = self.streams.get(name) else { return false };
+        let lifetime = &stream.lifetime;
+        match problem.kind {
+            "messages_lost" | "stream_emptied" | "stream_set_aside" => lifetime.has_rewound,
+            "stream_degraded" => {
+                problem.cause.contains("replicas are placed")
+                    && ["peer removal", "evacuation"].iter().any(|it| lifetime.events.contains(it))
+            }
+            "stream_limit" => stream.configs.ever(|rules| rules.discards_new),
+            "jobs_discarded" => lifetime.may_discard_jobs,
+            "messages_exhausted" => {
+                let mut consumers = stream.consumers.values();
+                consumers.any(|it| it.configs.ever(|rules| rules.max_deliver < u64::MAX))
+            }
+            "mirror_diverged" => self.with_origins(name).iter().any(|it| it.lifetime.has_rewound),
+            "origin_unreachable" => lifetime.origins.iter().any(|it| !judge.is_linked(name, it)),
+            // The consumer of a copy that refuses messages, or that was deleted, is not read.
+            "consumer_backlog" | "ack_pending_full" => !lifetime.readers.is_empty(),
+            _ => false,
+        }
+    }
+
+    /// Checks the result of a get that was sent at `sent`: the sequence and the message, if any.
+    pub(crate) fn verify_read(
+        &mut self,
+        name: &str,
+        request: &Value,
+        found: Option<(u64, &str, Option<&[u8]>)>,
+        sent: Time,
+        now: Time,
+    ) -> Checked {
+        let is_last = request["last_by_subj"].is_string();
+        let filter = text(&request[if is_last { "last_by_subj" } else { "next_by_subj" }]);
+        let first = request["seq"].as_u64().unwrap_or(0);
+        let last = if filter.is_empty() { first } else { u64::MAX };
+        let Some(stream) = self.streams.get(name) else { return Ok(()) };
+        // A mirror with `mirror_direct` answers for its origin, from its own messages.
+        if !stream.lifetime.readers.is_empty() {
+            return Ok(());
+        }
+        let is_strong = self.is_standalone || stream.configs.always(|rules| rules.has_strong_reads);
+        let is_doubted = !stream.doubts.is_empty();
+
+        let mut skipped = first..=last;
+        if let Some((sequence, subject, payload)) = found {
+            require!(
+                skipped.contains(&sequence) && matches(&filter, subject),
+                WrongRead,
+                name,
+                "{request} returns {subject}, sequence {sequence}"
+            );
+            if let Some(id) = self.identify(name, subject, payload.unwrap_or_default())? {
+                self.stored(name, id, sequence, now)?;
+            }
+            skipped = if is_last { sequence + 1..=last } else { first..=sequence - 1 };
+        }
+
+        // Any replica may answer an ordinary read, and only a check shows that all have a message.
+        for (id, sequence) in self.certainly_stored(name, sent, now) {
+            let is_missed = skipped.contains(&sequence)
+                && matches(&filter, &self.messages[id].subject)
+                && (is_strong || (id < self.first_unchecked && !self.is_disturbed))
+                && !is_doubted;
+            require!(!is_missed, WrongRead, name, "{request} misses sequence {sequence}");
+        }
+        Ok(())
+    }
+
+    /// Replaces the history by a drained survey that [`Ledger::verify`] has accepted.
+    pub(crate) fn accept(&mut self, survey: &Survey, now: Time) -> Checked {
+        let present = self.identify_all(survey, now)?;
+        for (name, stream) in &mut self.streams {
+            let surveyed = survey.streams.get(name);
+            let is_copy = !stream.lifetime.origins.is_empty();
+            for (id, message) in self.messages.iter().enumerate() {
+                let sequence = present.get(name.as_str()).and_then(|it| it.get(&id));
+                // A schedule may fire after the check.
+                let is_final = |entry: &Entry| {
+                    *entry == Entry::Refused
+                        || (*entry == Entry::Unanswered && message.schedule.is_some())
+                };
+                if let Some(&sequence) = sequence {
+                    stream.entries.insert(id, Entry::Stored { sequence, since: now, until: now });
+                } else if stream.entries.get(&id).map_or(is_copy, |entry| !is_final(entry)) {
+                    stream.entries.insert(id, Entry::Absent);
+                }
+            }
+
+            stream.configs = Configs::observed(surveyed.map(|it| it.rules.clone()));
+            stream.removals.clear();
+            stream.doubts.clear();
+            stream.deleted = None;
+            stream.losers.clear();
+            stream.was_restored = false;
+            let origins = surveyed.iter().flat_map(|it| &it.rules.limits.origins);
+            let origins = origins.map(|origin| origin.name.clone());
+            stream.linked_origins = origins.filter(|it| survey.streams.contains_key(it)).collect();
+            for (name, consumer) in &mut stream.consumers {
+                accept_consumer(consumer, surveyed.and_then(|it| it.consumers.get(name)), now);
+            }
+        }
+        self.first_unchecked = self.next_id();
+        self.is_disturbed = false;
+        Ok(())
+    }
+}
+
+fn accept_consumer(consumer: &mut Consumer, info: Option<&Value>, now: Time) {
+    let rules = info.map(|info| ConsumerRules::new(&info["config"]));
+    consumer.exists_since = rules.is_some().then_some(now);
+    consumer.configs = Configs::observed(rules);
+    consumer.configs.may_vanish = consumer.configs.ever(|rules| rules.is_ephemeral);
+    consumer.is_new = false;
+    consumer.losers.clear();
+    if consumer.doubted_until == Some(NEXT_CHECK) {
+        consumer.doubted_until = Some(now);
+    }
+}
+
+/// Checks that a stream and its consumers exist, or do not exist, as the replies have said.
+fn verify_assets(name: &str, stream: &Stream, surveyed: Option<&SurveyedStream>) -> Checked {
+    let limits = surveyed.map(|it| &it.rules.limits);
+    let is_expected = stream.configs.allows(|rules| rules.map(|it| &it.limits) == limits);
+    require!(
+        is_expected,
+        WrongAsset,
+        name,
+        "the stream is {limits:?}, but {:?} was confirmed",
+        stream.configs.confirmed.as_ref().map(|it| &it.limits)
+    );
+
+    let Some(surveyed) = surveyed else { return Ok(()) };
+    for (consumer_name, consumer) in &stream.consumers {
+        let info = surveyed.consumers.get(consumer_name);
+        let filters = info.map(|info| ConsumerRules::new(&info["config"]).filters);
+        let is_expected =
+            consumer.configs.allows(|rules| rules.map(|it| &it.filters) == filters.as_ref());
+        require!(
+            is_expected,
+            WrongAsset,
+            name,
+            "{name}.{consumer_name} has the filters {filters:?}, but {:?} were confirmed",
+            consumer.configs.confirmed.as_ref().map(|it| &it.filters)
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,296 @@
+//! A check: the faults end, the servers heal, and the ledger judges what the servers show.
+//!
+//! 1. While the workers behave as before, every replica must hold what the ledger demands.
+//! 2. Every stream must answer a publish.
+//! 3. Every consumer gets a worker that acknowledges everything. Each consumer must then deliver
+//!    what it owes, and the streams and the list of problems must again be as the ledger demands.
+
+use super::Runner;
+use crate::ledger::rules::{elements, text};
+use crate::ledger::{Certainty, Outcome, Survey, SurveyedStream};
+use crate::program::{Answer, Work};
+use crate::violation::{Checked, require};
+use crate::{Account, Content, Kind, Violation};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Servers hold or repeat a request for up to 5 s. No request may take effect during a check.
+const REQUESTS_END_WITHIN: Duration = Duration::from_secs(6);
+/// How long work may take to resume. A source that was refused waits for up to two minutes.
+const RESUMES_WITHIN: Duration = Duration::from_secs(180);
+/// How long servers that call themselves healthy may show wrong data.
+const AGREES_WITHIN: Duration = Duration::from_secs(30);
+
+impl Runner<'_> {
+    pub(super) fn check(&mut self) -> Checked {
+        while !self.producers.is_empty() {
+            self.tick(Duration::MAX)?;
+        }
+        self.outlast_faults()?;
+        self.deployment.note("the check begins");
+        self.wait(if self.ledger.is_disturbed() {
+            REQUESTS_END_WITHIN
+        } else {
+            Duration::from_millis(200)
+        })?;
+
+        let (survey, certainty) = self.eventually(|runner| {
+            let survey = runner.survey(false)?;
+            let certainty = runner.ledger.verify(&survey, runner.deployment.now())?;
+            Ok((survey, certainty))
+        })?;
+        self.count_verdicts(certainty, "messages");
+
+        for (name, stream) in &survey.streams {
+            if elements(&stream.config["subjects"]).any(|subject| *subject == format!("{name}.>")) {
+                self.eventually(|runner| {
+                    require!(runner.probe(name)?, NotHealed, name, "the stream takes no publish");
+                    Ok(())
+                })?;
+            }
+        }
+
+        let behaviours = self.drain_consumers(&survey)?;
+        let (survey, certainty) = self.eventually(|runner| {
+            let survey = runner.survey(true)?;
+            let certainty = runner.ledger.verify(&survey, runner.deployment.now())?;
+            Ok((survey, certainty))
+        })?;
+        self.count_verdicts(certainty, "deliveries");
+
+        self.ledger.accept(&survey, self.deployment.now())?;
+        for behaviour in behaviours {
+            if !behaviour.answers.is_empty() {
+                self.set_worker(&behaviour)?;
+            } else if let Some(mut worker) = self.workers.remove(&behaviour.consumer) {
+                self.close_inbox(&mut worker);
+            }
+        }
+        self.deployment.note("the check has passed");
+        self.wait(Duration::from_millis(50))
+    }
+
+    fn count_verdicts(&mut self, certainty: Certainty, wanted: &str) {
+        for ([subject, verdict, reason], count) in certainty {
+            if subject == wanted {
+                self.tally
+                    .add(format!("{subject}: {verdict}: {reason}").trim_end_matches(": "), count);
+            }
+        }
+    }
+
+    /// Repeats an attempt until the attempt succeeds, or a violation has lasted for too long.
+    fn eventually<T>(&mut self, mut attempt: impl FnMut(&mut Self) -> Checked<T>) -> Checked<T> {
+        let (start, mut pause) = (self.now(), Duration::from_millis(100));
+        let mut wrong_since = None;
+        loop {
+            let violation = match attempt(self) {
+                Ok(result) => return Ok(result),
+                Err(violation) if self.has_client_failed => return Err(violation),
+                Err(violation) => violation,
+            };
+            self.deployment.note(&format!("  not yet: {violation}"));
+
+            let is_wrong_data = matches!(
+                violation.kind,
+                Kind::Lost | Kind::ReplicasDiffer | Kind::Changed | Kind::Duplicated
+            );
+            wrong_since = if is_wrong_data { wrong_since.or(Some(self.now())) } else { None };
+            if self.now()
+                > wrong_since.map_or(start + RESUMES_WITHIN, |since| since + AGREES_WITHIN)
+            {
+                return Err(violation);
+            }
+            self.wait(pause)?;
+            pause = Duration::from_secs(8).min(pause * 2);
+        }
+    }
+
+    /// Gives every consumer a worker that acknowledges. Returns the former behaviours.
+    fn drain_consumers(&mut self, survey: &Survey) -> Checked<Vec<Work>> {
+        let mut behaviours = Vec::new();
+        for (stream_name, stream) in &survey.streams {
+            for (name, info) in &stream.consumers {
+                let consumer = format!("{stream_name}.{name}");
+                self.configs.entry(consumer.clone()).or_insert_with(|| info["config"].clone());
+                let former = match self.workers.get(&consumer) {
+                    Some(worker) => worker.behaviour.clone(),
+                    None => Work { consumer, ..Work::default() },
+                };
+                self.set_worker(&Work { answers: vec![Answer::AckSync], ..former.clone() })?;
+                behaviours.push(former);
+            }
+        }
+        Ok(behaviours)
+    }
+
+    /// Reads all streams. Fails unless all servers are healthy and all replicas are equal.
+    fn survey(&mut self, is_drained: bool) -> Checked<Survey> {
+        self.restart_failed_servers();
+        for server in 0..self.servers {
+            if let Some(problem) = self.deployment.health_problem(server) {
+                return Err(Violation::new(
+                    Kind::NotHealed,
+                    "",
+                    format!("s{server} is unhealthy: {problem}"),
+                ));
+            }
+        }
+
+        let mut infos = Vec::new();
+        for name in self.ledger.stream_names() {
+            let Some(info) = self.info(&name, "STREAM.INFO")? else { continue };
+            let desired = &info["cluster"]["desired"];
+            require!(desired.is_null(), NotHealed, &name, "the stream is still moving: {desired}");
+            let consumers = self.consumers_of(&name, is_drained)?;
+            infos.push((name, info, consumers));
+        }
+
+        // No time passes from here on, so that the contents belong to one moment.
+        let mut survey = Survey { is_drained, ..Survey::default() };
+        for (name, info, consumers) in infos {
+            let peers = 1 + elements(&info["cluster"]["replicas"]).count();
+            let content = self.common_content(&name, peers)?;
+            survey.streams.insert(
+                name,
+                SurveyedStream::new(info["config"].clone(), peers, content, consumers),
+            );
+        }
+        survey.problems =
+            (0..self.servers).flat_map(|server| self.deployment.problems(server)).collect();
+        Ok(survey)
+    }
+
+    /// The reply to a call about a stream; `None` if the stream does not exist.
+    fn info(&mut self, stream: &str, api: &str) -> Checked<Option<Value>> {
+        const STREAM_NOT_FOUND: u64 = 10059;
+        let (outcome, response) =
+            self.call_as(Account::Application, &format!("{api}.{stream}"), &Value::Null)?;
+        if response["error"]["err_code"] == STREAM_NOT_FOUND {
+            return Ok(None);
+        }
+        require!(
+            outcome == Outcome::Confirmed,
+            NotHealed,
+            stream,
+            "{api} fails: {}",
+            response["error"]
+        );
+        Ok(Some(response))
+    }
+
+    /// The infos of the consumers that the program has created on a stream.
+    fn consumers_of(&mut self, stream: &str, is_drained: bool) -> Checked<BTreeMap<String, Value>> {
+        let list = self.info(stream, "CONSUMER.LIST")?.unwrap_or_default();
+        let missing = &list["missing"];
+        require!(
+            elements(missing).count() == 0,
+            NotHealed,
+            stream,
+            "the consumers {missing} do not answer"
+        );
+
+        let mut consumers = BTreeMap::new();
+        for info in elements(&list["consumers"]).filter(|info| text(&info["name"]).starts_with('c'))
+        {
+            let asset = format!("{stream}.{}", text(&info["name"]));
+            let desired = &info["cluster"]["desired"];
+            require!(desired.is_null(), NotHealed, stream, "{asset} is still moving: {desired}");
+            if is_drained {
+                self.require_drained(stream, &asset, info)?;
+            }
+            consumers.insert(text(&info["name"]), info.clone());
+        }
+        Ok(consumers)
+    }
+
+    fn require_drained(&self, stream: &str, asset: &str, info: &Value) -> Checked {
+        for field in ["num_pending", "num_ack_pending"] {
+            require!(info[field] == 0, Stalled, stream, "{asset} has {field} {}", info[field]);
+        }
+        if info["config"]["deliver_subject"].is_string() {
+            return Ok(());
+        }
+        // A worker that keeps its inbox cannot withdraw a pull that it has given up.
+        let keeps_inbox = self.workers.get(asset).is_some_and(|it| it.behaviour.keeps_inbox);
+        let waiting = info["num_waiting"].as_u64().unwrap_or(0);
+        require!(
+            waiting == 1 || (waiting > 1 && keeps_inbox),
+            Stalled,
+            stream,
+            "{asset} has num_waiting {waiting} with one worker"
+        );
+        Ok(())
+    }
+
+    fn common_content(&mut self, name: &str, peers: usize) -> Checked<Content> {
+        let mut replicas = Vec::new();
+        for server in 0..self.servers {
+            let content = self.deployment.content(server, name);
+            let unreadable = |error| {
+                Violation::new(
+                    Kind::NotHealed,
+                    name,
+                    format!("s{server} cannot read the stream: {error}"),
+                )
+            };
+            replicas.extend(content.map_err(unreadable)?.map(|content| (server, content)));
+        }
+        require!(
+            replicas.len() == peers,
+            NotHealed,
+            name,
+            "{} servers have a replica, but the stream has {peers} peers",
+            replicas.len()
+        );
+
+        let (first, content) = replicas.swap_remove(0);
+        for (server, other) in replicas {
+            let mut sequences = content.messages.keys().chain(other.messages.keys());
+            let differing = sequences.find(|it| content.messages.get(it) != other.messages.get(it));
+            require!(
+                other == content,
+                ReplicasDiffer,
+                name,
+                "s{first} has {} messages up to {}, and s{server} has {} up to {}; sequence {differing:?} differs",
+                content.messages.len(),
+                content.last_sequence,
+                other.messages.len(),
+                other.last_sequence
+            );
+        }
+        Ok(content)
+    }
+
+    /// Ends a run: deleting all streams must leave no files and no usage behind.
+    pub(super) fn delete_everything(&mut self) -> Checked {
+        for (_, mut worker) in std::mem::take(&mut self.workers) {
+            self.close_inbox(&mut worker);
+        }
+        self.eventually(|runner| {
+            for name in runner.ledger.stream_names() {
+                runner.info(&name, "STREAM.DELETE")?;
+            }
+            Ok(())
+        })?;
+
+        self.eventually(|runner| {
+            for server in 0..runner.servers {
+                let files = runner.deployment.asset_files(server);
+                require!(files.is_empty(), Leak, "", "s{server} keeps {files:?}");
+                let (_, account) = runner.call_as(Account::Application, "INFO", &Value::Null)?;
+                for field in ["memory", "storage", "streams", "consumers"] {
+                    require!(
+                        account[field] == 0,
+                        Leak,
+                        "",
+                        "the account has {field} {}",
+                        account[field]
+                    );
+                }
+            }
+            Ok(())
+        })
+    }
+}

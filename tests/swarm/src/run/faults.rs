@@ -1,0 +1,160 @@
+//! Begins and ends faults, and tells the ledger what each fault may destroy.
+//!
+//! A fault is skipped if the documentation promises nothing for its situation:
+//!
+//! - Between two checks, only one server loses its disk or has its files damaged.
+//! - Only an unreplicated stream gets an older directory, and only from the same server.
+
+use super::Runner;
+use crate::ledger::Loss;
+use crate::program::FaultStep;
+use crate::violation::Checked;
+use crate::{Fault, Time};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+#[derive(Default)]
+pub(super) struct Faults {
+    /// The faults that have yet to begin, with their times.
+    planned: Vec<(Time, FaultStep)>,
+    /// The fault of each server, with its end.
+    active: BTreeMap<usize, (Fault, Time)>,
+    /// The server whose disk was wiped or damaged since the last check.
+    damaged: Option<usize>,
+    /// The server that has a copy of each stream's directory.
+    copies: BTreeMap<String, usize>,
+}
+
+impl Faults {
+    /// When the next fault begins or ends.
+    pub(super) fn due(&self) -> Option<Time> {
+        let starts = self.planned.iter().map(|(start, _)| *start);
+        starts.chain(self.active.values().map(|(_, end)| *end)).min()
+    }
+
+    /// The copy of a directory belongs to a stream that was deleted.
+    pub(super) fn forget_directory(&mut self, stream: &str) {
+        self.copies.remove(stream);
+    }
+}
+
+impl Runner<'_> {
+    pub(super) fn plan_fault(&mut self, step: &FaultStep) -> Checked {
+        self.faults.planned.push((self.now() + Duration::from_millis(step.after), step.clone()));
+        self.run_faults();
+        Ok(())
+    }
+
+    pub(super) fn run_faults(&mut self) {
+        let now = self.now();
+        let due: Vec<_> = self.faults.planned.extract_if(.., |(start, _)| *start <= now).collect();
+        for (_, step) in due {
+            let servers = match step.on.strip_prefix('s').and_then(|number| number.parse().ok()) {
+                Some(server) => vec![server],
+                None if step.on == "all" || self.servers == 1 => (0..self.servers).collect(),
+                None => Vec::from_iter(self.deployment.leader(&step.on)),
+            };
+            servers.into_iter().for_each(|server| self.begin_fault(server, &step));
+        }
+
+        for (server, (_, end)) in self.faults.active.clone() {
+            if end <= self.now() {
+                self.end_fault(server);
+            }
+        }
+    }
+
+    fn begin_fault(&mut self, server: usize, step: &FaultStep) {
+        let (fault, stream) = (step.kind, step.stream.as_str());
+        let is_damage =
+            matches!(fault, Fault::Wipe | Fault::FlipBit | Fault::RemoveFile | Fault::EmptyFile);
+        let is_allowed = match fault {
+            Fault::CopyDirectory => self.ledger.is_unreplicated(stream),
+            Fault::OlderDirectory => {
+                self.ledger.is_unreplicated(stream)
+                    && self.faults.copies.get(stream) == Some(&server)
+            }
+            _ => !is_damage || self.faults.damaged.is_none_or(|damaged| damaged == server),
+        };
+        if !is_allowed
+            || self.faults.active.contains_key(&server)
+            || !self.deployment.accepts_clients(server)
+        {
+            return;
+        }
+
+        let (now, end) = (self.now(), self.now() + Duration::from_millis(step.millis));
+        self.deployment.note(&format!("  {fault:?} of s{server} begins"));
+        self.tally.add(format!("fault: {fault:?}"), 1);
+        self.ledger.fault(end);
+        self.deployment.begin_fault(server, fault, stream, step.choice);
+        self.faults.active.insert(server, (fault, end));
+        if is_damage {
+            self.faults.damaged = Some(server);
+        }
+
+        let (loss, event, until) = match fault {
+            Fault::Stop => (Loss::Memory, "restart", now),
+            Fault::LameDuck => (Loss::Memory, "restart", end),
+            Fault::Kill => (Loss::Buffers, "kill", now),
+            Fault::PowerLoss => (Loss::PageCache, "power loss", now),
+            Fault::PowerLossInWrite => (Loss::PageCache, "power loss", end),
+            Fault::Wipe => (Loss::Disk, "wipe", now),
+            Fault::FlipBit => (Loss::Files(stream), "flipped bit", now),
+            Fault::RemoveFile | Fault::EmptyFile => (Loss::Files(stream), "missing file", now),
+            Fault::CopyDirectory => {
+                self.faults.copies.insert(stream.to_owned(), server);
+                (Loss::Memory, "restart", now)
+            }
+            Fault::OlderDirectory => {
+                self.ledger.older_directory(stream, now);
+                (Loss::Memory, "restart", now)
+            }
+            Fault::FullDisk => return self.ledger.add_event("full disk"),
+            Fault::ReadError => return self.ledger.add_event("read error"),
+            Fault::Pause
+            | Fault::Isolate
+            | Fault::CutLink
+            | Fault::LoseMessages
+            | Fault::SlowLink
+            | Fault::SlowDisk
+            | Fault::Observer => return,
+        };
+        self.ledger.lose(server, loss, event, until);
+    }
+
+    fn end_fault(&mut self, server: usize) {
+        let Some((fault, _)) = self.faults.active.remove(&server) else { return };
+        self.deployment.note(&format!("  {fault:?} of s{server} ends"));
+        // The end of these faults stops the server, perhaps a little later than planned.
+        match fault {
+            Fault::LameDuck => {
+                self.ledger.lose(server, Loss::Memory, "restart", self.deployment.now())
+            }
+            Fault::PowerLossInWrite => {
+                self.ledger.lose(server, Loss::PageCache, "power loss", self.deployment.now())
+            }
+            _ => {}
+        }
+        self.deployment.end_fault(server, fault);
+    }
+
+    /// Lets all faults run their course.
+    pub(super) fn outlast_faults(&mut self) -> Checked {
+        while self.faults.due().is_some() {
+            self.tick(Duration::MAX)?;
+        }
+        self.faults.damaged = None;
+        Ok(())
+    }
+
+    /// Restarts the servers that ask for a restart, as their supervisor would.
+    pub(super) fn restart_failed_servers(&mut self) {
+        for server in 0..self.servers {
+            if self.deployment.needs_restart(server) {
+                self.begin_fault(server, &FaultStep { kind: Fault::Kill, ..FaultStep::default() });
+                self.end_fault(server);
+            }
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! The steps that call the API.
+
+use super::{REQUEST_TIMEOUT, Requester, Runner, classify, timestamp};
+use crate::ledger::Outcome;
+use crate::ledger::rules::text;
+use crate::violation::{Checked, require};
+use crate::{Account, Message};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// A complete backup.
+#[derive(Clone)]
+pub(super) struct Archive {
+    /// The configuration and the state of the stream.
+    description: Value,
+    chunks: Vec<Vec<u8>>,
+}
+
+/// Replaces fields of a configuration. The value `null` removes a field.
+fn merged(mut config: Value, changes: &Value) -> Value {
+    let fields = config.as_object_mut().expect("a configuration");
+    fields.extend(changes.as_object().cloned().unwrap_or_default());
+    fields.retain(|_, value| !value.is_null());
+    config
+}
+
+impl Runner<'_> {
+    pub(super) fn create_stream(&mut self, name: &str, settings: &Value) -> Checked {
+        let mut config = merged(json!({ "name": name }), settings);
+        if matches!(name, "A" | "B") {
+            config["subjects"] = json!([format!("{name}.>")]);
+        }
+        self.put_stream("STREAM.CREATE", name, config)
+    }
+
+    pub(super) fn update_stream(&mut self, name: &str, changes: &Value) -> Checked {
+        let Some(config) = self.configs.get(name) else { return Ok(()) };
+        let config = merged(config.clone(), changes);
+        if changes["num_replicas"].is_u64() || changes["placement"].is_object() {
+            self.ledger.disturb();
+        }
+        self.put_stream("STREAM.UPDATE", name, config)
+    }
+
+    fn put_stream(&mut self, api: &str, name: &str, config: Value) -> Checked {
+        self.ledger.request_stream(name, &config);
+        let (outcome, _) = self.call(&format!("{api}.{name}"), &config)?;
+        self.ledger.answer_stream(name, outcome);
+        self.remember(name, config, outcome);
+        Ok(())
+    }
+
+    fn remember(&mut self, asset: &str, config: Value, outcome: Outcome) {
+        if outcome == Outcome::Confirmed
+            || (outcome == Outcome::Unknown && !self.configs.contains_key(asset))
+        {
+            self.configs.insert(asset.to_owned(), config);
+        }
+    }
+
+    pub(super) fn delete_stream(&mut self, name: &str) -> Checked {
+        let sent = self.now();
+        self.ledger.request_stream_deletion(name);
+        let (outcome, _) = self.call(&format!("STREAM.DELETE.{name}"), &Value::Null)?;
+        self.ledger.answer_stream_deletion(name, outcome, sent, self.deployment.now());
+        self.faults.forget_directory(name);
+        Ok(())
+    }
+
+    pub(super) fn remove_messages(
+        &mut self,
+        stream: &str,
+        is_purge: bool,
+        request: &Value,
+    ) -> Checked {
+        self.ledger.request_removal(stream, is_purge, request, self.deployment.now());
+        let api = if is_purge { "STREAM.PURGE" } else { "STREAM.MSG.DELETE" };
+        let (outcome, _) = self.call(&format!("{api}.{stream}"), request)?;
+        self.ledger.answer_removal(stream, outcome, self.deployment.now());
+        Ok(())
+    }
+
+    pub(super) fn get(&mut self, stream: &str, is_direct: bool, request: &Value) -> Checked {
+        const NO_MESSAGE: u64 = 10037;
+        let Some(server) = self.next_server() else { return Ok(()) };
+        let api = if is_direct { "DIRECT.GET" } else { "STREAM.MSG.GET" };
+        let (sent, subject) = (self.now(), format!("$JS.API.{api}.{stream}"));
+        let message = Message::new(&subject, request.to_string());
+        let Some(reply) = self.request_at(server, Account::Application, message)? else {
+            return Ok(());
+        };
+
+        let (_, response) = classify(&reply);
+        let stored = &response["message"];
+        let found = if let Some(sequence) = reply.header_value("Nats-Sequence") {
+            let subject = reply.header_value("Nats-Subject").unwrap_or_default();
+            Some((sequence.parse().expect("a sequence"), subject, Some(&reply.payload[..])))
+        } else if let Some((sequence, subject)) =
+            stored["seq"].as_u64().zip(stored["subject"].as_str())
+        {
+            Some((sequence, subject, None))
+        } else if reply.status() == Some(404) || response["error"]["err_code"] == NO_MESSAGE {
+            None
+        } else {
+            return Ok(());
+        };
+        self.count_call(api, Outcome::Confirmed);
+        self.ledger.verify_read(stream, request, found, sent, self.deployment.now())
+    }
+
+    pub(super) fn back_up(&mut self, stream: &str, settings: &Value) -> Checked {
+        let Some(server) = self.next_server() else { return Ok(()) };
+        let (sent, subject) = (self.now(), format!("_INBOX.backup.{}", self.requests.len()));
+        let inbox = self.deployment.subscribe(server, Account::Application, &subject);
+        let request = merged(json!({ "deliver_subject": subject }), settings);
+        let (outcome, response) = self.call(&format!("STREAM.SNAPSHOT.{stream}"), &request)?;
+
+        let (mut chunks, mut deadline) = (Vec::new(), self.now() + REQUEST_TIMEOUT);
+        let mut end = None;
+        while outcome == Outcome::Confirmed && end.is_none() && self.now() < deadline {
+            let Some(messages) = self.deployment.receive(inbox) else { break };
+            for message in messages {
+                deadline = self.now() + REQUEST_TIMEOUT;
+                if !message.reply.is_empty() {
+                    self.send(
+                        server,
+                        Account::Application,
+                        Message::new(&message.reply, ""),
+                        Requester::Nobody,
+                    );
+                }
+                if message.payload.is_empty() {
+                    end = Some(message.status().unwrap_or(204));
+                } else {
+                    chunks.push(message.payload);
+                }
+            }
+            self.tick(REQUEST_TIMEOUT)?;
+        }
+        self.deployment.unsubscribe(inbox);
+
+        if end == Some(204) {
+            self.ledger.backed_up(
+                stream,
+                settings["no_consumers"] != true,
+                sent,
+                self.deployment.now(),
+            );
+            let description = json!({ "config": response["config"], "state": response["state"] });
+            self.archives.insert(stream.to_owned(), Archive { description, chunks });
+        }
+        Ok(())
+    }
+
+    pub(super) fn restore(&mut self, stream: &str) -> Checked {
+        let Some(archive) = self.archives.get(stream).cloned() else { return Ok(()) };
+        self.delete_stream(stream)?;
+
+        let config = &archive.description["config"];
+        self.ledger.request_restore(stream, config);
+        let outcome = self.upload(stream, &archive)?;
+        self.count_call("STREAM.RESTORE", outcome);
+        self.remember(stream, config.clone(), outcome);
+        for consumer in self.ledger.answer_restore(stream, outcome, self.deployment.now()) {
+            let api = format!("CONSUMER.INFO.{stream}.{consumer}");
+            let (_, info) = self.call_as(Account::Application, &api, &Value::Null)?;
+            let is_missing = info["error"]["code"] == 404 && !self.ledger.is_disturbed();
+            require!(
+                !is_missing,
+                WrongAsset,
+                stream,
+                "the restore has not brought back {consumer}"
+            );
+        }
+        Ok(())
+    }
+
+    fn upload(&mut self, stream: &str, archive: &Archive) -> Checked<Outcome> {
+        let api = format!("STREAM.RESTORE.{stream}");
+        let (outcome, response) = self.call_as(Account::Application, &api, &archive.description)?;
+        if outcome != Outcome::Confirmed {
+            return Ok(outcome);
+        }
+
+        let subject = text(&response["deliver_subject"]);
+        for chunk in archive.chunks.iter().cloned().chain([Vec::new()]) {
+            let Some(server) = self.next_server() else { break };
+            let is_last = chunk.is_empty();
+            match self.request_at(server, Account::Application, Message::new(&subject, chunk))? {
+                Some(reply) if is_last && classify(&reply).0 == Outcome::Confirmed => {
+                    return Ok(Outcome::Confirmed);
+                }
+                Some(reply) if reply.payload.is_empty() && reply.status().is_none() => {}
+                reply => {
+                    let reply = reply.map(|it| it.header + &String::from_utf8_lossy(&it.payload));
+                    self.deployment.note(&format!("  the restore has failed: {reply:?}"));
+                    break;
+                }
+            }
+        }
+        Ok(Outcome::Unknown)
+    }
+
+    pub(super) fn put_consumer(&mut self, asset: &str, changes: &Value) -> Checked {
+        let (stream, name) = asset.split_once('.').expect("STREAM.NAME");
+        let usual = json!({ "name": name, "durable_name": name, "ack_policy": "explicit" });
+        let mut config = merged(self.configs.get(asset).cloned().unwrap_or(usual), changes);
+        if config["deliver_subject"].is_string() {
+            config["deliver_subject"] = format!("push.{asset}").into();
+        }
+        if changes["num_replicas"].is_u64() && self.configs.contains_key(asset) {
+            self.ledger.disturb();
+        }
+
+        self.ledger.request_consumer(asset, &config);
+        let request = json!({ "stream_name": stream, "config": config });
+        let (outcome, _) = self.call(&format!("CONSUMER.CREATE.{asset}"), &request)?;
+        self.ledger.answer_consumer(asset, outcome, self.deployment.now());
+        self.remember(asset, config, outcome);
+        Ok(())
+    }
+
+    pub(super) fn delete_consumer(&mut self, asset: &str) -> Checked {
+        self.ledger.request_consumer_deletion(asset);
+        let (outcome, _) = self.call(&format!("CONSUMER.DELETE.{asset}"), &Value::Null)?;
+        self.ledger.answer_consumer_deletion(asset, outcome);
+        Ok(())
+    }
+
+    pub(super) fn reset_consumer(&mut self, asset: &str, request: &Value) -> Checked {
+        self.ledger.reset_consumer(asset, request["seq"].as_u64().unwrap_or(0));
+        self.call(&format!("CONSUMER.RESET.{asset}"), request).map(drop)
+    }
+
+    pub(super) fn pause_consumer(&mut self, asset: &str, millis: u64) -> Checked {
+        let until = timestamp(self.now() + Duration::from_millis(millis));
+        self.call(&format!("CONSUMER.PAUSE.{asset}"), &json!({ "pause_until": until })).map(drop)
+    }
+
+    pub(super) fn remove_peer(&mut self, asset: &str, server: usize) -> Checked {
+        let (stream, consumer) =
+            asset.split_once('.').map_or((asset, None), |(stream, name)| (stream, Some(name)));
+        self.ledger.disturb();
+        self.ledger.peer_removed(stream, consumer, server);
+        let api = if consumer.is_some() { "CONSUMER.PEER.REMOVE" } else { "STREAM.PEER.REMOVE" };
+        self.call(&format!("{api}.{asset}"), &json!({ "peer": format!("s{server}") })).map(drop)
+    }
+
+    pub(super) fn harmless_call(
+        &mut self,
+        account: Account,
+        api: &str,
+        request: &Value,
+    ) -> Checked {
+        if !["INFO", "NAMES", "LIST"].iter().any(|read| api.contains(read)) {
+            self.ledger.disturb();
+        }
+        if api == "SERVER.EVACUATE" {
+            self.ledger.add_event("evacuation");
+        }
+        let (outcome, _) = self.call_as(account, api, request)?;
+        self.count_call(api, outcome);
+        Ok(())
+    }
+}

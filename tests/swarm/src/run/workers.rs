@@ -1,0 +1,227 @@
+//! Clients that consume. Like the client libraries, a worker sends long pulls with heartbeats, and
+//! pulls again only when its pull has ended, its connection has closed, or two heartbeats are missing.
+
+use super::{Requester, Runner};
+use crate::program::{Answer, Work};
+use crate::violation::Checked;
+use crate::{Account, Message, Subscription, Time};
+use serde_json::json;
+use std::time::Duration;
+
+/// The pause after a pull that was refused or has found no responder.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct Worker {
+    pub behaviour: Work,
+    inbox: Option<Inbox>,
+    pull: Option<Pull>,
+    next_pull: Time,
+    /// The id under which a priority group has pinned the worker.
+    pin: Option<String>,
+    deliveries: usize,
+}
+
+struct Inbox {
+    server: usize,
+    subject: String,
+    subscription: Subscription,
+    since: Time,
+}
+
+struct Pull {
+    messages_left: u64,
+    last_heard: Time,
+}
+
+impl Worker {
+    fn expires(&self) -> Duration {
+        Duration::from_millis(if self.behaviour.expires == 0 {
+            30_000
+        } else {
+            self.behaviour.expires
+        })
+    }
+
+    fn heartbeat(&self) -> Duration {
+        self.expires() / 2
+    }
+}
+
+impl Runner<'_> {
+    pub(super) fn set_worker(&mut self, work: &Work) -> Checked {
+        if !work.answers.is_empty() {
+            self.workers.entry(work.consumer.clone()).or_default().behaviour = work.clone();
+        } else if let Some(mut worker) = self.workers.remove(&work.consumer) {
+            self.ledger.disturb();
+            self.close_inbox(&mut worker);
+        }
+        self.run_workers()
+    }
+
+    pub(super) fn run_workers(&mut self) -> Checked {
+        let mut workers = std::mem::take(&mut self.workers);
+        let outcome = workers.values_mut().try_for_each(|worker| self.run_worker(worker));
+        self.workers = workers;
+        outcome
+    }
+
+    fn run_worker(&mut self, worker: &mut Worker) -> Checked {
+        let Some(config) = self.configs.get(&worker.behaviour.consumer) else { return Ok(()) };
+        let push_subject = config["deliver_subject"].as_str().map(str::to_owned);
+        let group = config["priority_groups"][0].as_str().map(str::to_owned);
+
+        if let Some(inbox) = &worker.inbox {
+            let (server, since) = (inbox.server, inbox.since);
+            match self.deployment.receive(inbox.subscription) {
+                Some(messages) => messages
+                    .iter()
+                    .try_for_each(|message| self.handle(worker, server, since, message))?,
+                None => self.close_inbox(worker),
+            }
+        }
+        if worker
+            .pull
+            .as_ref()
+            .is_some_and(|pull| self.now() > pull.last_heard + 2 * worker.heartbeat() + RETRY_AFTER)
+        {
+            self.tally.add("pulls without heartbeats", 1);
+            self.deployment.note(&format!("  {} misses heartbeats", worker.behaviour.consumer));
+            worker.pull = None;
+        }
+
+        match push_subject {
+            Some(subject) if worker.inbox.is_none() => self.open_inbox(worker, subject),
+            None if worker.pull.is_none() && self.now() >= worker.next_pull => {
+                self.pull(worker, group)
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn open_inbox(&mut self, worker: &mut Worker, subject: String) {
+        let Some(server) = self.next_server() else { return };
+        let subscription = self.deployment.subscribe(server, Account::Application, &subject);
+        worker.inbox = Some(Inbox { server, subject, subscription, since: self.now() });
+    }
+
+    pub(super) fn close_inbox(&mut self, worker: &mut Worker) {
+        worker.pull = None;
+        if let Some(inbox) = worker.inbox.take() {
+            self.deployment.unsubscribe(inbox.subscription);
+        }
+    }
+
+    fn pull(&mut self, worker: &mut Worker, group: Option<String>) {
+        let consumer = worker.behaviour.consumer.clone();
+        if !worker.behaviour.keeps_inbox {
+            self.close_inbox(worker);
+            self.open_inbox(worker, format!("_INBOX.pull.{}", self.turn));
+        } else if worker.inbox.is_none() {
+            self.open_inbox(worker, format!("_INBOX.{consumer}"));
+        }
+        let Some(inbox) = &worker.inbox else { return };
+
+        let batch = if worker.behaviour.batch == 0 { 100 } else { worker.behaviour.batch };
+        let nanos = |duration: Duration| duration.as_nanos() as u64;
+        let mut request = json!({ "batch": batch, "expires": nanos(worker.expires()), "idle_heartbeat": nanos(worker.heartbeat()) });
+        if let Some(group) = group {
+            request["group"] = group.into();
+        }
+        if let Some(pin) = &worker.pin {
+            request["id"] = pin.as_str().into();
+        }
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{consumer}");
+        let message =
+            Message { reply: inbox.subject.clone(), ..Message::new(&subject, request.to_string()) };
+        self.send(inbox.server, Account::Application, message, Requester::Nobody);
+        worker.pull = Some(Pull { messages_left: batch, last_heard: self.now() });
+    }
+
+    fn handle(
+        &mut self,
+        worker: &mut Worker,
+        server: usize,
+        subscribed: Time,
+        message: &Message,
+    ) -> Checked {
+        if let Some(pull) = &mut worker.pull {
+            pull.last_heard = self.now();
+        }
+        match message.status() {
+            None => return self.process(worker, server, subscribed, message),
+            Some(100) => {
+                let flow_control =
+                    message.header_value("Nats-Consumer-Stalled").unwrap_or(&message.reply);
+                if !flow_control.is_empty() {
+                    self.send(
+                        server,
+                        Account::Application,
+                        Message::new(flow_control, ""),
+                        Requester::Nobody,
+                    );
+                }
+            }
+            Some(status) => {
+                worker.pull = None;
+                if status == 423 {
+                    worker.pin = None;
+                }
+                if status != 408 {
+                    worker.next_pull = self.now() + RETRY_AFTER;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Answers a delivery.
+    fn process(
+        &mut self,
+        worker: &mut Worker,
+        server: usize,
+        subscribed: Time,
+        message: &Message,
+    ) -> Checked {
+        if let Some(pull) = &mut worker.pull {
+            pull.messages_left -= 1;
+        }
+        worker.pull.take_if(|pull| pull.messages_left == 0);
+        if let Some(pin) = message.header_value("Nats-Pin-Id") {
+            worker.pin = Some(pin.to_owned());
+        }
+
+        // The subject ends with COUNT.SEQUENCE.CONSUMER_SEQUENCE.TIME.PENDING.
+        let token =
+            |from_end| message.reply.rsplit('.').nth(from_end).and_then(|it| it.parse().ok());
+        let (sequence, count) =
+            token(3).zip(token(4)).unwrap_or_else(|| panic!("not a delivery: {message:?}"));
+        let (consumer, now) = (&worker.behaviour.consumer, self.now());
+        let answer = worker.behaviour.answers[worker.deliveries % worker.behaviour.answers.len()];
+        worker.deliveries += 1;
+        self.tally.add(format!("answer: {answer:?}"), 1);
+        self.deployment
+            .note(&format!("  {consumer} delivers sequence {sequence}, count {count}: {answer:?}"));
+        let id = self.ledger.delivered(consumer, message, (sequence, count), subscribed, now)?;
+
+        let mut requester = Requester::Nobody;
+        if let (Some(id), Answer::Ack | Answer::AckSync | Answer::Term) = (id, answer) {
+            self.ledger.finished(consumer, id, now);
+            if answer == Answer::AckSync {
+                requester =
+                    Requester::Worker { consumer: consumer.clone(), id, sequence, sent: now };
+            }
+        }
+        let body = match answer {
+            Answer::Ack | Answer::AckSync => "+ACK",
+            Answer::Nak => "-NAK",
+            Answer::NakWithDelay => r#"-NAK {"delay": 700000000}"#,
+            Answer::InProgress => "+WPI",
+            Answer::Term => "+TERM",
+            Answer::Ignore => return Ok(()),
+        };
+        self.send(server, Account::Application, Message::new(&message.reply, body), requester);
+        Ok(())
+    }
+}

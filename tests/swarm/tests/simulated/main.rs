@@ -1,0 +1,133 @@
+//! The swarm test on simulated servers. `docs/internals/swarm.md` explains the variables:
+//! `SEEDS`, `WITH`, `PROGRAM`, `SHRINK` and `SIMULATION_LOG`.
+
+mod coverage;
+mod simulator;
+
+use jetstream::util::seeds;
+use simulator::Simulator;
+use std::path::Path;
+use std::sync::LazyLock;
+use std::{env, fs};
+use swarm::{KnownDefect, Program, Tally, Violation, generate, shrink};
+
+/// The runs that the shrinker may use for one failure, unless `SHRINK` says otherwise.
+const SHRINK_RUNS: usize = 400;
+
+/// The usual seeds leave about 60% of the verdicts uncertain. The margin allows for other timings.
+const MAX_UNCERTAIN_PERCENT: u64 = 75;
+
+/// Returns the outcome of a program, and its log.
+fn simulate(program: &Program, tally: &mut Tally) -> (Result<(), Violation>, String) {
+    let mut simulator = Simulator::new(&program.setup);
+    let outcome = swarm::run(program, &mut simulator, tally);
+    (outcome, simulator.log())
+}
+
+fn violation_of(program: &Program) -> Option<Violation> {
+    simulate(program, &mut Tally::default()).0.err()
+}
+
+fn read_program(path: &Path) -> Program {
+    let text = fs::read_to_string(path).map_err(|error| error.to_string());
+    text.and_then(|text| text.parse()).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+fn defect_name(violation: &Violation) -> Option<&'static str> {
+    static DEFECTS: LazyLock<Vec<KnownDefect>> = LazyLock::new(KnownDefect::all);
+    DEFECTS.iter().find(|defect| defect.explains(violation)).map(|defect| defect.name.as_str())
+}
+
+/// Shrinks a failing program, saves the result, and prints the command that replays it.
+fn explain(program: Program, violation: &Violation, runs: usize) {
+    let is_same = |other: Violation| {
+        other.kind == violation.kind && defect_name(&other) == defect_name(violation)
+    };
+    let program = shrink(program, runs, |candidate| violation_of(candidate).is_some_and(is_same));
+    let violation = violation_of(&program).expect("a program runs the same way twice");
+
+    let path =
+        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("swarm-{}.txt", program.setup.seed));
+    let text = format!("# {}\n{program}", violation.to_string().replace('\n', " "));
+    fs::write(&path, &text).expect("the target directory is writable");
+    println!("{text}PROGRAM={} cargo test -p swarm --test simulated generated\n", path.display());
+}
+
+#[test]
+fn generated_programs_break_no_rule() {
+    let mut programs: Vec<Program> = match env::var_os("PROGRAM") {
+        Some(path) => vec![read_program(Path::new(&path))],
+        None => seeds::chosen(0..40).into_iter().map(generate).collect(),
+    };
+    let words = env::var("WITH").unwrap_or_default();
+    programs.retain(|program| words.split_whitespace().all(|it| program.to_string().contains(it)));
+    assert!(!programs.is_empty(), "no program has {words}");
+    let shrink_runs = env::var("SHRINK").ok().map(|runs| runs.parse().expect("a number"));
+    let is_single = programs.len() == 1;
+    let has_statistics = programs.len() >= 40 && words.is_empty();
+
+    let (mut tally, mut failed) = (Tally::default(), Vec::new());
+    for program in programs {
+        let seed = program.setup.seed;
+        let (outcome, log) = simulate(&program, &mut tally);
+        if env::var_os("SIMULATION_LOG").is_some() {
+            println!("{log}");
+        }
+        let Err(violation) = outcome else {
+            tally.add("runs: passed", 1);
+            continue;
+        };
+
+        // A single program fails also for a known defect, so that the defect can be studied.
+        if let Some(name) = defect_name(&violation).filter(|_| !is_single) {
+            println!("seed {seed} has the known defect {name}: {violation}");
+            tally.add(format!("runs: {name}"), 1);
+            continue;
+        }
+        println!("seed {seed} fails: {violation}");
+        let is_first = failed.is_empty() && env::var_os("PROGRAM").is_none();
+        let runs = shrink_runs.unwrap_or(if is_first { SHRINK_RUNS } else { 0 });
+        if runs > 0 {
+            explain(program, &violation, runs);
+        }
+        failed.push(seed);
+    }
+
+    println!("{tally}");
+    assert!(failed.is_empty(), "failed seeds: {failed:?}");
+    for subject in ["messages", "deliveries"] {
+        let is_weak = has_statistics && tally.uncertain_percent(subject) > MAX_UNCERTAIN_PERCENT;
+        assert!(!is_weak, "too many verdicts on {subject} are uncertain");
+    }
+}
+
+#[test]
+fn a_program_runs_the_same_way_twice() {
+    for program in (0..2).map(generate) {
+        let run = || simulate(&program, &mut Tally::default());
+        assert!(run() == run(), "{program}");
+    }
+}
+
+#[test]
+fn the_programs_of_fixed_defects_pass() {
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/regressions");
+    for entry in fs::read_dir(dir).expect(dir) {
+        let path = entry.expect(dir).path();
+        assert_eq!(violation_of(&read_program(&path)), None, "{}", path.display());
+    }
+}
+
+/// The file of a fixed defect must go, because the file would hide a regression.
+#[test]
+fn each_known_defect_still_occurs() {
+    for defect in KnownDefect::all() {
+        // The timing that a defect needs may move to another seed when the server changes.
+        let occurs = (defect.program.setup.seed..).take(50).any(|seed| {
+            let mut program = defect.program.clone();
+            program.setup.seed = seed;
+            violation_of(&program).is_some_and(|violation| defect.explains(&violation))
+        });
+        assert!(occurs, "known_defects/{}.txt passes now: move it to regressions", defect.name);
+    }
+}

@@ -1,0 +1,465 @@
+//! The swarm's [`Deployment`] on simulated disks and a simulated network.
+
+use cluster::raft::Parameters;
+use cluster::shard::test_cluster::{Profile, TestCluster};
+use cluster::shard::{Compaction, ServerShard, Settings};
+use jetstream::disk::{self, Disk, OpenMode, SimDisk};
+use jetstream::guarantees::Commit;
+use jetstream::shard::Keys;
+use jetstream::store::file::encryption::Cipher;
+use jetstream::store::filter::SubjectFilter;
+use jetstream::util::random::Random;
+use jetstream::util::time::Timestamp;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use swarm::{
+    Account, Content, Deployment, Fault, Message, Problem, Setup, StoredMessage, Subscription, Time,
+};
+
+const ACCOUNT: &str = "A";
+const USUAL_JOB: Duration = Duration::from_millis(4);
+/// A real server has a new id after each start.
+const ID_SUFFIXES: [&str; 8] = ["", "a", "b", "c", "d", "e", "f", "g"];
+
+pub struct Simulator {
+    cluster: TestCluster,
+    starts: Vec<usize>,
+    /// The server of each subscription that has not ended.
+    subscriptions: BTreeMap<Subscription, usize>,
+    faults: BTreeMap<usize, Fault>,
+    observers: BTreeMap<usize, Subscription>,
+    /// The disk from which each stream's directory can be put back.
+    copies: BTreeMap<String, SimDisk>,
+}
+
+fn cluster_settings(setup: &Setup) -> Settings {
+    let mut settings = Settings::default();
+    let ms = Duration::from_millis;
+    if setup.fast_elections {
+        settings.raft = Parameters {
+            election_timeout: (ms(500), ms(1_100)),
+            campaign_timeout: (ms(20), ms(160)),
+            campaign_retry: ms(200),
+            vote_repeat: ms(50),
+            heartbeat: ms(150),
+            quorum_check: ms(1_200),
+            catch_up_stall: ms(300),
+            inquiry: ms(1_500),
+            ..Parameters::default()
+        };
+    }
+    if setup.compact_after > 0 {
+        settings.compaction = Compaction {
+            stream_entries: setup.compact_after,
+            consumer_operations: setup.compact_after as usize,
+            interval: Duration::from_secs(5),
+            ..Compaction::default()
+        };
+    }
+    settings
+}
+
+fn configure<const SYNC_INTERVAL: bool, const ENCRYPTED: bool>(
+    settings: &mut jetstream::shard::Settings,
+) {
+    if settings.cluster.is_empty() {
+        settings.clustered = None;
+    }
+    if SYNC_INTERVAL {
+        settings.guarantees.commit = Commit::Lazy(Duration::from_secs(2));
+    }
+    if ENCRYPTED {
+        settings.keys =
+            Some(Keys { current: "key".into(), previous: String::new(), cipher: Cipher::ChaCha });
+    }
+}
+
+fn since_epoch(time: Timestamp) -> Time {
+    time.saturating_since(Timestamp::from_seconds(0))
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn stream_dir(stream: &str) -> PathBuf {
+    Path::new("/js").join(ACCOUNT).join("streams").join(stream)
+}
+
+impl Simulator {
+    /// Starts the servers, and waits for their meta leader.
+    pub fn new(setup: &Setup) -> Simulator {
+        let profile = Profile {
+            cluster: if setup.servers == 1 { "" } else { "C" }.to_owned(),
+            // `TestCluster` does not route a standalone server's requests among several shards.
+            shards: if setup.servers == 1 { 1 } else { 1 + setup.extra_shards },
+            configure: match (setup.sync_interval, setup.encrypted) {
+                (false, false) => configure::<false, false>,
+                (false, true) => configure::<false, true>,
+                (true, false) => configure::<true, false>,
+                (true, true) => configure::<true, true>,
+            },
+            ..Profile::default()
+        };
+        let profiles = vec![profile; setup.servers];
+        let mut cluster = TestCluster::started(profiles, cluster_settings(setup), setup.seed << 16);
+        while setup.servers > 1 && cluster.meta_leader().is_none() {
+            cluster.run_for(Duration::from_millis(100));
+        }
+        cluster.run_for(Duration::from_secs(2));
+
+        cluster.reports_no_responders = true;
+        if setup.short_turns {
+            cluster.shorten_turns();
+        }
+        let transit = cluster.transit();
+        transit.random = Random::new(setup.seed);
+        transit.delay = Duration::from_millis(1 + setup.extra_delay);
+        transit.job_time = (0..setup.servers).map(|server| (server, USUAL_JOB)).collect();
+        let mut simulator = Simulator {
+            cluster,
+            starts: vec![0; setup.servers],
+            subscriptions: BTreeMap::new(),
+            faults: BTreeMap::new(),
+            observers: BTreeMap::new(),
+            copies: BTreeMap::new(),
+        };
+        (0..setup.servers).for_each(|server| simulator.show_presence(server));
+        simulator
+    }
+
+    /// The steps, the replies and the logs of all servers.
+    pub fn log(&self) -> String {
+        self.cluster.log()
+    }
+
+    fn start(&mut self, server: usize) {
+        self.starts[server] += 1;
+        self.cluster.profiles[server].id_suffix =
+            ID_SUFFIXES[self.starts[server] % ID_SUFFIXES.len()];
+        self.cluster.start(server);
+        if self.cluster.runs(server) {
+            self.show_presence(server);
+        }
+    }
+
+    /// A real server has this subscription, by which its peers know that they reach the server.
+    fn show_presence(&mut self, server: usize) {
+        let suffix = self.cluster.profiles[server].id_suffix;
+        self.subscribe(
+            server,
+            Account::System,
+            &format!("$SYS.REQ.SERVER.ID{server}{suffix}.STATSZ"),
+        );
+    }
+
+    fn stop(&mut self, server: usize) {
+        self.cluster.stop(server);
+        self.announce(server, "SHUTDOWN");
+        self.disconnect_clients(server);
+    }
+
+    fn kill(&mut self, server: usize, loses_power: bool) {
+        self.cluster.kill(server, loses_power);
+        self.cluster.disk(server).kill_process();
+        self.disconnect_clients(server);
+    }
+
+    fn disconnect_clients(&mut self, server: usize) {
+        let own = self.subscriptions.iter().filter(|(_, at)| **at == server);
+        for subscription in Vec::from_iter(own.map(|(subscription, _)| *subscription)) {
+            self.unsubscribe(subscription);
+        }
+    }
+
+    /// Publishes an event of the system account for a server.
+    fn announce(&mut self, server: usize, event: &str) {
+        let id = format!("ID{server}{}", self.cluster.profiles[server].id_suffix);
+        let body = json!({ "name": format!("s{server}"), "id": id }).to_string();
+        self.cluster.publish_as_system(
+            server,
+            &format!("$SYS.SERVER.{id}.{event}"),
+            "",
+            body.as_bytes(),
+        );
+        self.cluster.run_for(Duration::ZERO);
+    }
+
+    /// The link from a server to the next server.
+    fn link(&self, server: usize) -> (usize, usize) {
+        let next = (server + 1) % self.cluster.servers();
+        (server.min(next), server.max(next))
+    }
+
+    fn damage_file(&mut self, server: usize, fault: Fault, stream: &str, choice: u64) {
+        let disk = self.cluster.disk(server).clone();
+        let mut files = disk.file_paths();
+        files.retain(|path| {
+            let has_extension = |wanted| path.extension().is_some_and(|it| it == wanted);
+            let is_index = fault != Fault::FlipBit && path.ends_with("index.db");
+            path.starts_with(stream_dir(stream).join("msgs")) && (has_extension("blk") || is_index)
+        });
+        let Some(path) = files.get(choice as usize % files.len().max(1)) else { return };
+        self.note(&format!("  {fault:?}: {}", path.display()));
+
+        match fault {
+            Fault::RemoveFile => disk.remove_file(path).expect("the disk works"),
+            Fault::EmptyFile => disk
+                .open(path, OpenMode::ReadWrite)
+                .and_then(|file| file.set_len(0))
+                .expect("the disk works"),
+            _ => {
+                let length = disk.read(path).expect("the disk works").len();
+                disk.flip_bit(path, choice as usize / 8 % length.max(1), choice as u8 % 8);
+            }
+        }
+        disk.sync_all();
+    }
+
+    fn put_directory_back(&mut self, server: usize, stream: &str) {
+        let (disk, dir) = (self.cluster.disk(server), stream_dir(stream));
+        let copy = &self.copies[stream];
+        disk::remove_dir_if_exists(disk, &dir).expect("the disk works");
+        for path in copy.file_paths().iter().filter(|path| path.starts_with(&dir)) {
+            disk.create_dir_all(path.parent().expect("a directory")).expect("the disk works");
+            disk::write_new(disk, path, &copy.read(path).expect("the copy is intact"))
+                .expect("the disk works");
+        }
+        disk.sync_all();
+    }
+}
+
+impl Deployment for Simulator {
+    fn now(&self) -> Time {
+        since_epoch(self.cluster.now)
+    }
+
+    fn advance(&mut self, duration: Duration) {
+        self.cluster.run_for(duration);
+        for (server, fault) in self.faults.clone() {
+            if fault == Fault::PowerLossInWrite && self.cluster.disk(server).is_crashed() {
+                self.kill(server, true);
+            }
+        }
+        for observer in self.observers.values() {
+            self.cluster.take_routed(observer.0);
+        }
+    }
+
+    fn note(&mut self, line: &str) {
+        self.cluster.record(line);
+    }
+
+    fn accepts_clients(&self, server: usize) -> bool {
+        self.cluster.runs(server) && self.faults.get(&server) != Some(&Fault::Pause)
+    }
+
+    fn subscribe(&mut self, server: usize, account: Account, subject: &str) -> Subscription {
+        let subscription = Subscription(match account {
+            Account::Application => self.cluster.subscribe(server, subject),
+            Account::System => self.cluster.subscribe_as_system(server, subject),
+        });
+        self.subscriptions.insert(subscription, server);
+        subscription
+    }
+
+    fn unsubscribe(&mut self, subscription: Subscription) {
+        self.subscriptions.remove(&subscription);
+        self.cluster.unsubscribe(subscription.0);
+    }
+
+    fn receive(&mut self, subscription: Subscription) -> Option<Vec<Message>> {
+        let arrived = self.cluster.take_routed(subscription.0);
+        if arrived.is_empty() && !self.subscriptions.contains_key(&subscription) {
+            return None;
+        }
+        let messages = arrived.into_iter().map(|(_, message)| Message {
+            subject: text(&message.subject),
+            reply: text(&message.reply),
+            header: text(&message.header),
+            payload: message.payload.to_vec(),
+        });
+        Some(messages.collect())
+    }
+
+    fn publish(&mut self, server: usize, account: Account, message: Message) {
+        let Message { subject, reply, header, payload } = message;
+        match account {
+            _ if !self.cluster.runs(server) => {}
+            Account::System => self.cluster.publish_as_system(server, &subject, &reply, &payload),
+            Account::Application if header.is_empty() => {
+                self.cluster.publish_bytes(server, &subject, &reply, payload.into())
+            }
+            Account::Application => {
+                self.cluster.publish(server, &subject, &reply, &header, &text(&payload))
+            }
+        }
+    }
+
+    fn begin_fault(&mut self, server: usize, fault: Fault, stream: &str, choice: u64) {
+        // What clients have published is routed by the subscriptions from before the fault.
+        self.cluster.run_for(Duration::ZERO);
+        self.faults.insert(server, fault);
+        let link = self.link(server);
+        match fault {
+            Fault::Stop => self.stop(server),
+            Fault::LameDuck => {
+                self.cluster
+                    .drive_all(server, |shard, now, host| _ = shard.enter_lame_duck(now, host));
+                self.announce(server, "LAMEDUCK");
+            }
+            Fault::Kill => self.kill(server, false),
+            Fault::PowerLoss => self.kill(server, true),
+            Fault::PowerLossInWrite => {
+                let disk = self.cluster.disk(server);
+                disk.set_fault(disk.calls() + choice, disk::Fault::Crash);
+            }
+            Fault::Pause => self.cluster.pause(server),
+            Fault::Isolate => self.cluster.cut_off(server, true),
+            Fault::CutLink => _ = self.cluster.transit().cuts.insert(link),
+            Fault::LoseMessages => self.cluster.transit().loss = 50,
+            Fault::SlowLink => _ = self.cluster.transit().bandwidth.insert(server, 125_000),
+            Fault::SlowDisk => {
+                _ = self.cluster.transit().job_time.insert(server, Duration::from_millis(600))
+            }
+            Fault::FullDisk => self.cluster.disk(server).fill_up(),
+            Fault::ReadError => self.cluster.disk(server).deny(stream_dir(stream).join("msgs")),
+            Fault::Observer => {
+                let observer = self.subscribe(server, Account::System, ">");
+                self.observers.insert(server, observer);
+            }
+            Fault::Wipe => {
+                self.cluster.wipe(server);
+                self.disconnect_clients(server);
+            }
+            Fault::FlipBit | Fault::RemoveFile | Fault::EmptyFile => {
+                // Otherwise the journal would restore the file, as the journal does for all recent writes.
+                self.cluster.synced_disk(server);
+                if choice.is_multiple_of(3) {
+                    self.stop(server);
+                } else {
+                    self.kill(server, false);
+                }
+                self.damage_file(server, fault, stream, choice / 3);
+            }
+            Fault::CopyDirectory => {
+                self.stop(server);
+                self.copies.insert(stream.to_owned(), self.cluster.disk(server).fork(0));
+            }
+            Fault::OlderDirectory => {
+                self.stop(server);
+                self.put_directory_back(server, stream);
+            }
+        }
+    }
+
+    fn end_fault(&mut self, server: usize, fault: Fault) {
+        self.faults.remove(&server);
+        let link = self.link(server);
+        match fault {
+            Fault::LameDuck => self.stop(server),
+            Fault::PowerLossInWrite if self.cluster.runs(server) => self.kill(server, true),
+            Fault::Pause => self.cluster.resume(server),
+            Fault::Isolate => self.cluster.cut_off(server, false),
+            Fault::CutLink => _ = self.cluster.transit().cuts.remove(&link),
+            Fault::LoseMessages => self.cluster.transit().loss = 0,
+            Fault::SlowLink => _ = self.cluster.transit().bandwidth.remove(&server),
+            Fault::SlowDisk => _ = self.cluster.transit().job_time.insert(server, USUAL_JOB),
+            Fault::FullDisk => self.cluster.disk(server).set_capacity(None),
+            Fault::ReadError => _ = self.cluster.disk(server).end_outage(),
+            Fault::Observer => {
+                let observer = self.observers.remove(&server).expect("the fault has begun");
+                self.unsubscribe(observer);
+            }
+            _ => {}
+        }
+        if !self.cluster.runs(server) {
+            self.start(server);
+        }
+    }
+
+    fn needs_restart(&self, server: usize) -> bool {
+        self.cluster.shards(server).iter().any(ServerShard::needs_restart)
+    }
+
+    fn leader(&mut self, asset: &str) -> Option<usize> {
+        if asset == "meta" {
+            return self.cluster.meta_leader();
+        }
+        let named = |list: &Value, name: &str| {
+            list.as_array()?.iter().find(|it| it["name"] == name).cloned()
+        };
+        let (stream, consumer) = asset.split_once('.').unwrap_or((asset, ""));
+        (0..self.cluster.servers()).find(|server| {
+            if !self.accepts_clients(*server) {
+                return false;
+            }
+            let mut detail = named(&self.cluster.jsz(*server)["stream_detail"], stream);
+            if !consumer.is_empty() {
+                detail = detail.and_then(|stream| named(&stream["consumer_detail"], consumer));
+            }
+            detail.is_some_and(|it| it["cluster"]["leader"] == format!("s{server}"))
+        })
+    }
+
+    fn health_problem(&mut self, server: usize) -> Option<String> {
+        if !self.cluster.runs(server) {
+            return Some("the server has refused to start".to_owned());
+        }
+        let disabled = self.cluster.shards(server).iter().find_map(ServerShard::disabled_reason);
+        disabled.map(str::to_owned).or_else(|| self.cluster.health_problem(server))
+    }
+
+    fn problems(&mut self, server: usize) -> Vec<Problem> {
+        let problems = self.cluster.problems(server).into_iter().map(|finding| Problem {
+            kind: finding.kind.description().name,
+            stream: finding.place.stream,
+            cause: format!("{} {}", finding.cause, finding.detail),
+        });
+        problems.collect()
+    }
+
+    fn content(&mut self, server: usize, stream: &str) -> Result<Option<Content>, String> {
+        let mut content = Ok(None);
+        self.cluster.drive_all(server, |shard, _, _| {
+            let id = shard.engine().hosted(ACCOUNT, stream);
+            if let Some(replica) = id.and_then(|id| shard.engine_mut().replica(id)) {
+                content = read(replica).map(Some);
+            }
+        });
+        content
+    }
+
+    fn asset_files(&mut self, server: usize) -> Vec<String> {
+        let paths = self.cluster.disk(server).file_paths().into_iter();
+        let paths = paths.map(|path| path.to_string_lossy().into_owned());
+        let is_log = |path: &str| path.starts_with("/js/$SYS/_js_/") && path.contains("-R");
+        paths.filter(|path| path.starts_with("/js/A/streams/") || is_log(path)).collect()
+    }
+}
+
+fn read(replica: &mut jetstream::stream::Stream) -> Result<Content, String> {
+    if replica.store().is_leased() {
+        return Err("a job has the store".to_owned());
+    }
+    let mut content =
+        Content { last_sequence: replica.last_sequence().get(), ..Content::default() };
+    let mut next = 1.into();
+    while let Some(message) = replica
+        .store()
+        .load_next(&SubjectFilter::All, next)
+        .map_err(|error| error.to_string())?
+        .found()
+    {
+        next = message.sequence().next();
+        let stored = StoredMessage {
+            subject: text(message.subject()),
+            payload: message.payload().to_vec(),
+            time: since_epoch(message.timestamp()),
+        };
+        content.messages.insert(message.sequence().get(), stored);
+    }
+    Ok(content)
+}
