@@ -206,6 +206,16 @@ func (d *deployment) runChecks() {
 	for _, check := range d.checks {
 		check()
 	}
+	for _, n := range d.Nodes {
+		requireNoInterventions(n)
+	}
+}
+
+// requireNoInterventions fails if a server has dropped or rewritten a message that the Go server would deliver.
+func requireNoInterventions(n *rig.Node) {
+	var state struct{ Interventions map[string]uint64 }
+	ok(json.Unmarshal(must(n.Monitor("/varz")), &state))
+	require(len(state.Interventions) == 0, "%s has intervened: %v", n.Name, state.Interventions)
 }
 
 // ok fails the deployment if there is an error. Like must, require and eventually, it panics, so only the test's own
