@@ -2,9 +2,11 @@
 //
 // Any publisher can write the headers of a dead letter, so they count only where the consumer and the
 // stream that they name agree. A replay changes no configuration: that belongs to the application.
+import { encode } from "../text/bytes";
+import type { Int } from "../text/json";
 import { type ConsumerInfo, type StreamInfo, consumerInfo, filtersOf, reads, streamInfo } from "./assets";
 import { asError } from "./errors";
-import { type Draft, type Stored, header, ownHeaders } from "./message";
+import { type Draft, type Stored, header, ownHeaders, writeHeaders } from "./message";
 import { Reader } from "./reader";
 import type { Session } from "./session";
 import { isReserved, literal, matches } from "./subjects";
@@ -95,10 +97,54 @@ export function replayDraft(target: Target, letter: Stored): Draft {
   return { subject: replaySubject(target, letter), data: letter.data, headers };
 }
 
+/** A file store counts 30 bytes for a message and 4 for its header block, which has 12 bytes of framing. */
+const RECORD_BYTES = 46;
+
+/** The most bytes that a stream counts for a message. */
+const storedSize = ({ subject, headers, data }: Draft) =>
+  RECORD_BYTES + encode(subject + writeHeaders(headers)).length + 2 * headers.length + data.length;
+
+/** Yields the messages that the limits of a stream would remove to store a draft. */
+async function* displacedBy(session: Session, name: string, draft: Draft): AsyncGenerator<Stored> {
+  const { config, state } = await session.api<StreamInfo>("STREAM.INFO", [name], {
+    subjects_filter: draft.subject,
+  });
+  const excess = (total: number, limit: Int) => (limit > 0 ? total - Number(limit) : 0);
+  const ofSubject = Number(state.subjects?.[draft.subject] ?? 0);
+  if (!config.discard_new_per_subject && excess(ofSubject + 1, config.max_msgs_per_subject) > 0) {
+    const oldest = await new Reader(session, name, draft.subject).next(1n);
+    if (oldest) yield oldest;
+  }
+
+  let messages = excess(Number(state.messages) + 1, config.max_msgs);
+  let bytes = excess(Number(state.bytes) + storedSize(draft), config.max_bytes);
+  if (config.discard === "new" || (messages <= 0 && bytes <= 0)) return;
+  for await (const message of new Reader(session, name).forward()) {
+    yield message;
+    messages -= 1;
+    bytes -= message.subject.length + message.size;
+    if (messages <= 0 && bytes <= 0) return;
+  }
+}
+
+/** A full stream acknowledges a copy, and removes older messages for it: waiting jobs, or earlier copies. */
+async function ensureRoom(session: Session, target: Target, draft: Draft) {
+  const { name, retention, max_msgs, max_bytes, max_msgs_per_subject } = target.stream.config;
+  if (![max_msgs, max_bytes, max_msgs_per_subject].some((limit) => limit > 0)) return;
+  const { config, ack_floor } = await consumerInfo(session, name, target.consumer.name);
+  for await (const { subject, sequence } of displacedBy(session, name, draft)) {
+    if (retention !== "limits" || (sequence > ack_floor.stream_seq && reads(config, subject)))
+      throw new Error(
+        `${name} is full, and would remove the unprocessed message #${sequence} for the copy. Replay again when the workers have caught up, or raise the limit.`,
+      );
+  }
+}
+
 /** Publishes a dead letter of the stream `store`, and deletes it if the consumer gets the copy. */
 export async function replay(session: Session, target: Target, store: string, letter: Stored) {
   const { stream_name: stream, name, created } = target.consumer;
   const draft = replayDraft(target, letter);
+  await ensureRoom(session, target, draft);
   const ack = await session.store(draft);
   if (ack.stream !== stream) throw new Error(`The copy went to ${ack.stream}, so its dead letter stays.`);
 

@@ -98,6 +98,36 @@ export default {
     await app.api("STREAM.DELETE.MAIL");
   },
 
+  async "a replay into a full stream removes no unprocessed message"({ user, app }) {
+    for (const [name, limits] of Object.entries({
+      COUNTED: { retention: "workqueue", max_msgs: 2 },
+      SIZED: { retention: "interest", max_bytes: 2500 },
+      KEYED: { max_msgs_per_subject: 2 },
+      RING: { max_msgs: 2 },
+    })) {
+      await app.stream(name, { subjects: [`full.${name}`], ...limits });
+      await app.consumer(name, "worker", { metadata: { dead_letter_subject: `dead.${name}` } });
+      const work = async (answer) => {
+        const message = await app.next(name, "worker");
+        await app.request(message.reply, answer, { timeout: 20_000 });
+        return message.string().trim();
+      };
+      for (const job of ["a", "b", "c"]) {
+        await app.ask(`full.${name}`, job.padEnd(1000));
+        await work("+TERM");
+      }
+
+      await user.go("consumer", { stream: name, consumer: "worker", tab: "dead-letters" });
+      await user.click("Replay all");
+      await user.click("Replay");
+      await user.sees(/Replayed 2 of 3[^]*is full, and would remove the unprocessed message #4/, "dialog");
+      assert.deepEqual([await work("+ACK"), await work("+ACK")], ["a", "b"]);
+      await user.submit("Replay");
+      assert.equal(await work("+ACK"), "c");
+      await app.api(`STREAM.DELETE.${name}`);
+    }
+  },
+
   async "forged headers of a dead letter steer neither a replay nor a publish"({ user, app }) {
     await app.stream("FORGED", { subjects: ["forged.*"], storage: "memory" });
     await app.consumer("FORGED", "all", { metadata: { dead_letter_subject: "dead.forged" } });

@@ -232,6 +232,12 @@ function Steps({ store, stream, consumer, plan }: Selection & { plan: Plan }) {
           {many(unchecked, "other consumer")} could not be checked, and may get messages a second time.
         </Notice>
       )}
+      {target.stream.config.max_msgs_per_subject > 0 && (
+        <Notice tone="warn">
+          {visible(stream)} keeps {many(target.stream.config.max_msgs_per_subject, "message")} for each
+          subject, so a copy may replace a message that was published after the original.
+        </Notice>
+      )}
       {refused.count > 0 && (
         <Notice tone="warn">
           {many(refused.count, "dead letter")} cannot be replayed, and will stay. {visible(refused.reason)}
