@@ -33,6 +33,8 @@ export default {
     await user.click("Edit");
     await user.fill({ "Size limit": "1.5GB", "Age limit": "1h30m" });
     await user.sees(/max_bytes\|1 MiB\|1536 MiB\nmax_age\|0\|90 m/, "dialog tbody");
+    await user.fill({ "Age limit": "30s" });
+    await user.sees(/max_age\|0\|30 s\nduplicate_window\|2 m\|30 s/, "dialog tbody");
     await user.fill({ "Size limit": "1 MiB", "Age limit": "", "Message limit": "10" });
     await user.sees(/^max_msgs\|-1\|10$/, "dialog tbody tr");
     await user.inspect("stream-edit");

@@ -10,6 +10,8 @@ import { Notice } from "../../ui/layout";
 import { address } from "../../ui/route";
 import { type Setting, quantity, text, words } from "../../ui/settings";
 
+const AGE_LIMIT = quantity("max_age", "Age limit", NANOS, 0, { hint: "Such as 30s, 12h or 7d." });
+
 export const STREAM_SETTINGS: Setting[] = [
   text("name", "Name", { isFixed: true, required: true }),
   {
@@ -29,7 +31,16 @@ export const STREAM_SETTINGS: Setting[] = [
   }),
   text("storage", "Storage", { isFixed: true, options: { file: "Files", memory: "Memory" } }),
   quantity("num_replicas", "Replicas", PLAIN, 1, { placeholder: "1" }),
-  quantity("max_age", "Age limit", NANOS, 0, { hint: "Such as 30s, 12h or 7d." }),
+  {
+    ...AGE_LIMIT,
+    // The server refuses a duplicate window above the age limit, and the window has no input.
+    write(config, typed) {
+      const written = AGE_LIMIT.write(config, typed);
+      const age = Number(written.max_age);
+      const isShorter = age > 0 && age < Number(written.duplicate_window);
+      return isShorter ? { ...written, duplicate_window: written.max_age } : written;
+    },
+  },
   quantity("max_bytes", "Size limit", BYTES, -1, { hint: "Such as 500MB or 1GB, which is 1 GiB." }),
   quantity("max_msgs", "Message limit", PLAIN, -1),
   text("discard", "When it is full", {
