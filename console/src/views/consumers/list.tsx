@@ -62,7 +62,8 @@ const OLDEST_CHECKED = 100;
 
 /** The state of a consumer. Where its counts cannot tell whether messages have failed, its list does. */
 export function useDiagnosis(info: ConsumerInfo): Verdict {
-  const limit = info.config.max_deliver ?? -1;
+  // An ordered consumer has a limit of 1, but no message fails without acknowledgements.
+  const limit = info.config.ack_policy === "none" ? -1 : (info.config.max_deliver ?? -1);
   const mayHaveFailed = limit === 1 ? info.delivered.consumer_seq > 0 : limit > 0 && info.num_redelivered > 0;
   const mustAsk = mayHaveFailed && !showsExhausted(info);
   async function load(session: Session) {

@@ -59,7 +59,7 @@ function Fate({ info, message }: { info: ConsumerInfo; message: Stored }) {
   const subject = deadLetterSubject(info);
   const isReached = message.sequence <= info.delivered.stream_seq;
   async function findUnacked(session: Session) {
-    if (!isReached) return null;
+    if (!isReached || info.config.ack_policy === "none") return null;
     const { messages } = await listUnacked(session, info, message.sequence, 1);
     return messages.find((it) => BigInt(it.seq) === message.sequence) ?? null;
   }
