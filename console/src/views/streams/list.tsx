@@ -58,6 +58,12 @@ function stateOf({ name, info, trouble }: StreamRow, problems?: Problem[]): { la
   return problems ? { label: "OK", tone: "good" } : { label: "Online", tone: "plain" };
 }
 
+/** A cell with a figure of a stream. The server lists an offline stream with zeros, as if it were empty. */
+const known =
+  (show: (state: StreamInfo["state"]) => string) =>
+  ({ info, trouble }: StreamRow) =>
+    info && !trouble ? show(info.state) : "–";
+
 export function Streams() {
   const search = parameter("q");
   const problemQuery = useQuery(loadProblems, []);
@@ -117,10 +123,10 @@ export function Streams() {
                   ["Takes", intake, "prose"],
                   ["Replicas", ({ info }) => info && <ReplicaBadges cluster={info.cluster} />],
                   ["Rate", ({ perSecond }) => (perSecond === undefined ? "–" : rate(perSecond)), "number"],
-                  ["Messages", ({ info }) => info && count(info.state.messages), "number"],
-                  ["Size", ({ info }) => info && size(info.state.bytes), "number"],
-                  ["Consumers", ({ info }) => info && count(info.state.consumer_count), "number"],
-                  ["Last message", ({ info }) => info && ago(info.state.last_ts), "number"],
+                  ["Messages", known((it) => count(it.messages)), "number"],
+                  ["Size", known((it) => size(it.bytes)), "number"],
+                  ["Consumers", known((it) => count(it.consumer_count)), "number"],
+                  ["Last message", known((it) => ago(it.last_ts)), "number"],
                 ]}
               />
               <Pager
