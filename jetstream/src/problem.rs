@@ -129,7 +129,7 @@ kinds! {
     /// A stream refuses messages at its `max_msgs` or `max_bytes`.
     StreamLimit = "stream_limit", Critical, Account, 0, "Stream is at its limit",
         "Raise its limit, or consume or purge its messages.";
-    /// The `max_msgs` or `max_bytes` of a work queue removes jobs that nobody has acknowledged.
+    /// A limit of a work queue, or a time to live, removes jobs that nobody has acknowledged.
     JobsDiscarded = "jobs_discarded", Critical, Account, 0, "Work queue discards jobs",
         "Add workers, raise its limit, or set discard to new.";
     /// The server refuses clients at its `max_connections`.

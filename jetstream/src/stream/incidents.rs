@@ -8,7 +8,8 @@ use super::sourcing::names::short_hash;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{RetentionPolicy, StreamConfig};
 use crate::problem::{Finding, Kind, REFUSAL_KEPT, RecentCount};
-use crate::store::error::StoreError;
+use crate::store::Store;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::Limits;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -99,7 +100,7 @@ impl Incidents {
         let limits = |config: &StreamConfig| (config.max_msgs, config.max_bytes, config.discard);
         let accepted = new.metadata.get(LOSS_ACCEPTED);
         let is_accepted = accepted.is_some() && accepted != old.metadata.get(LOSS_ACCEPTED);
-        if limits(old) != limits(new) {
+        if limits(old) != limits(new) || old.max_age != new.max_age {
             self.discarded_jobs = RecentCount::default();
         }
         self.latest.retain(|incident| match incident.finding.kind {
@@ -121,11 +122,21 @@ impl Incidents {
         });
         let mut findings: Vec<_> = self.latest.iter().map(|it| it.finding.clone()).collect();
         if let count @ 1.. = self.discarded_jobs.get(now) {
-            let cause = format!("Unacknowledged jobs removed to make room for new jobs: {count}.");
+            let cause = format!("Unacknowledged jobs that its limits have removed: {count}.");
             findings.push(Finding::new(Kind::JobsDiscarded, cause));
         }
         findings
     }
+}
+
+/// Runs `expire` on a store, and returns the number of messages that it has removed.
+pub(crate) fn count_expired(
+    store: &mut dyn Store,
+    expire: impl FnOnce(&mut dyn Store) -> StoreResult<()>,
+) -> StoreResult<u64> {
+    let before = store.fast_state().messages;
+    expire(store)?;
+    Ok(before.saturating_sub(store.fast_state().messages))
 }
 
 /// The limit that an error names. That of a subject is left out: locks are built on its refusals.
@@ -200,7 +211,15 @@ impl Stream {
     /// Counts the jobs that a new job has displaced from a queue that had `before` jobs.
     pub(super) fn count_discarded_jobs(&mut self, before: u64, now: Timestamp) {
         let discarded = before.saturating_add(1).saturating_sub(self.store.fast_state().messages);
-        self.incidents.discarded_jobs.add(discarded, now);
+        self.record_discarded(discarded, now);
+    }
+
+    /// Records that a limit or a time to live has removed messages. In a work queue, those are lost
+    /// jobs.
+    pub(crate) fn record_discarded(&mut self, messages: u64, now: Timestamp) {
+        if messages > 0 && self.config.retention == RetentionPolicy::WorkQueue && self.leads() {
+            self.incidents.discarded_jobs.add(messages, now);
+        }
     }
 
     /// Records what the store cannot read as lost, unless other replicas may have it.

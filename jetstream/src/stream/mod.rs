@@ -62,6 +62,7 @@ pub use context::StreamContext;
 pub use dedupe::RemovedId;
 pub use direct_get::{DirectGet, GetRequest, Reading};
 pub(crate) use following::Following;
+pub(crate) use incidents::count_expired;
 pub use incidents::loss_acceptance;
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use reach::Reach;
@@ -445,8 +446,8 @@ impl Stream {
     /// Runs the timers that are due.
     pub fn tick(&mut self, now: Timestamp) {
         if self.is_maintenance_due(now) {
-            let done = self.store.tick(now);
-            self.end_maintenance(done);
+            let expired = count_expired(&mut *self.store, |store| store.tick(now));
+            self.end_maintenance(expired, now);
         }
         self.tick_own(now);
     }
@@ -456,10 +457,11 @@ impl Stream {
         self.store.next_deadline().is_some_and(|deadline| deadline <= now)
     }
 
-    /// Records the result of the store's maintenance.
-    pub(crate) fn end_maintenance(&mut self, done: StoreResult<()>) {
-        if let Err(error) = done {
-            self.store_failed(error);
+    /// Records the result of the store's maintenance: the number of messages that have expired.
+    pub(crate) fn end_maintenance(&mut self, expired: StoreResult<u64>, now: Timestamp) {
+        match expired {
+            Ok(messages) => self.record_discarded(messages, now),
+            Err(error) => _ = self.store_failed(error),
         }
     }
 

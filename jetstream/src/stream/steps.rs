@@ -235,6 +235,7 @@ impl Stream {
             } else if let Err(error) = self.store.remove(sequence) {
                 self.store_failed(error);
             }
+            self.record_discarded(1, now);
             self.drain_store();
             left -= 1;
         }

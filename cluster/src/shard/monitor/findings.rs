@@ -183,6 +183,35 @@ mod tests {
         }
     }
 
+    #[test]
+    fn expiry_is_a_problem_only_for_the_unacknowledged_jobs_of_a_work_queue() {
+        let by_age = (json!({ "max_age": 3_000_000_000_u64 }), "");
+        let by_ttl = (json!({ "allow_msg_ttl": true }), "Nats-TTL: 3s");
+        for (mut config, header) in [by_age, by_ttl] {
+            for (retention, replicas, storage, expected) in [
+                ("workqueue", 1, "file", &[Kind::JobsDiscarded][..]),
+                ("workqueue", 1, "memory", &[Kind::JobsDiscarded]),
+                ("workqueue", 3, "file", &[Kind::JobsDiscarded]),
+                ("limits", 3, "file", &[]),
+            ] {
+                config["retention"] = json!(retention);
+                config["num_replicas"] = json!(replicas);
+                config["storage"] = json!(storage);
+                let mut cluster = TestCluster::with_stream(config.clone());
+                let leader = cluster.leading("S");
+                cluster.add_consumer(json!({}));
+                cluster.send("s.a", header, "done");
+                assert_eq!(cluster.consume("c", 1), ["done"]);
+                cluster.seconds(5);
+                assert_eq!(cluster.findings(leader), [], "{config}");
+
+                cluster.send("s.a", header, "late");
+                cluster.seconds(5);
+                assert_eq!(cluster.findings(leader), expected, "{config}");
+            }
+        }
+    }
+
     /// A leader reported the peer that had left as behind, once the stream had further messages.
     #[test]
     fn no_stream_lacks_a_replica_after_balancing() {

@@ -14,7 +14,7 @@ use crate::shard::timers::Asset;
 use crate::shard::{ShardContext, ShardEvent, StreamEntry};
 use crate::store::Store;
 use crate::store::lease::StoreLease;
-use crate::stream::PurgedStore;
+use crate::stream::{PurgedStore, count_expired};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use std::sync::Arc;
@@ -395,10 +395,10 @@ impl StreamEntry {
         };
         jobs.begin_maintenance();
         let class = JobClass::Maintenance;
-        let tick = move |store: &mut dyn Store| store.tick(due);
-        Some(store.into_job(class, Moment::BeforeConsumers, backlog, tick, |entry, result, _| {
+        let tick = move |store: &mut dyn Store| count_expired(store, |store| store.tick(due));
+        Some(store.into_job(class, Moment::BeforeConsumers, backlog, tick, |entry, result, cx| {
             if let Some((entry, result)) = entry.zip(result) {
-                entry.stream.end_maintenance(result);
+                entry.stream.end_maintenance(result, cx.now);
             }
         }))
     }

@@ -22,7 +22,7 @@ use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::Limits;
 use crate::store::{Access, PurgeRequest, Store};
-use crate::stream::{NotApplied, PurgedStore, Repairs, ReplicaStatus, Stream};
+use crate::stream::{NotApplied, PurgedStore, Repairs, ReplicaStatus, Stream, count_expired};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -336,10 +336,14 @@ impl StreamEntry {
         self.stream.abandon_batch();
         let expired = expired.up_to(self.stream.position());
         let is_slow = self.changes_slowly() && self.stream.state().first_seq <= expired.last;
-        let expire = move |store: &mut dyn Store| store.expire_through(expired);
-        let finish = |stream: &mut Stream, expired: StoreResult<()>, now| {
+        let expire = move |store: &mut dyn Store| {
+            count_expired(store, |store| store.expire_through(expired))
+        };
+        let finish = |stream: &mut Stream, expired: StoreResult<u64>, now| {
             stream.end_applying(now);
-            expired.map(|()| Ok(0)).map_err(|error| stream.removal_failed(error))
+            let messages = expired.map_err(|error| stream.removal_failed(error))?;
+            stream.record_discarded(messages, now);
+            Ok(Ok(0))
         };
         self.change_store((is_slow, Cost::Waits), expire, finish, ShardEvent::Removed, cx)
     }

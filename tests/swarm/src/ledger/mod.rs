@@ -159,7 +159,7 @@ struct Lifetime {
     has_rewound: bool,
     /// The stream has had a message that removes others.
     has_rollups: bool,
-    /// The stream has been a work queue that removes old jobs to store new jobs.
+    /// The stream has been a work queue, whose limits and times to live discard jobs.
     may_discard_jobs: bool,
     shortest_duplicate_window: Option<Duration>,
     /// The mirrors and sources that were configured to read the stream.
@@ -299,7 +299,10 @@ impl Ledger {
         *shortest = rules.duplicate_window.min(*shortest);
         stream.lifetime.has_rollups |= rules.has_markers;
         stream.lifetime.may_discard_jobs |= rules.limits.retention == Retention::WorkQueue
-            && rules.removes_beyond() != (u64::MAX, u64::MAX);
+            && (rules.removes_beyond() != (u64::MAX, u64::MAX)
+                || rules.max_age < Duration::from_nanos(u64::MAX)
+                || config["allow_msg_ttl"] == true
+                || rules.has_markers);
         stream.configs.request(Some(rules));
     }
 
