@@ -178,6 +178,16 @@ fn a_gateway_needs_a_certificate_for_the_name_that_was_dialed() {
 }
 
 #[test]
+fn the_name_of_a_configured_gateway_does_not_vouch_for_a_discovered_cluster() {
+    run("start B gateway=B{tls { %cert_name, %ca }}
+        start A gateway=A:localhost!B{%tls}
+        gateways A,B=1/1
+        nolog A TLS gateway handshake error
+        start C gateway=C:A{tls { %cert_name, %ca }}
+        log A TLS gateway handshake error");
+}
+
+#[test]
 fn a_discovered_gateway_is_dialed_with_the_certificates_of_the_last_reload() {
     run(r#"line P B.gateway
         start A gateway=A{%tls}

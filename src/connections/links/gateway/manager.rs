@@ -3,7 +3,6 @@
 
 use crate::base::advertise::join_host_port;
 use crate::base::config::options::Options;
-use crate::base::config::url::Url;
 use crate::base::identity::name_hash;
 use crate::base::info::VERSION;
 use crate::base::logging::Level;
@@ -73,10 +72,9 @@ impl GatewayTls {
     /// Returns a message for the operator if TLS cannot be set up.
     pub fn new(server: &ServerConnections, options: &Options) -> Result<GatewayTls, String> {
         let configured = &options.gateway;
-        let urls: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
+        // `own` also dials the discovered clusters, so no configured host name stands for them.
         let own = configured.tls.as_ref();
-        let own =
-            own.map(|tls| LinkTls::new(server, "Gateway", tls, options, &urls)).transpose()?;
+        let own = own.map(|tls| LinkTls::new(server, "Gateway", tls, options, &[])).transpose()?;
         let mut remotes = HashMap::new();
         for remote in &configured.remotes {
             // An IP address of a cluster is verified against a host name of that same cluster.
