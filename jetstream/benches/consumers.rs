@@ -73,6 +73,7 @@ fn consumer(store: &mut MemoryStore, config: ConsumerConfig, seed: u64) -> Consu
         domain: None,
         ack_format: AckFormat::V1,
         max_payload: 0,
+        memory: Default::default(),
     };
     let name = config.name.clone();
     let new = NewConsumer {

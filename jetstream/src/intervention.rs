@@ -131,4 +131,11 @@ interventions! {
     Overload = "overload",
         "JetStream dropped a message, because a link or the account's subscriptions cannot keep up",
         "request less data at a time, or reduce the account's wildcard subscriptions";
+
+    /// See [`crate::working_memory`].
+    WorkingMemory = "working_memory",
+        "JetStream refused a request or paused a consumer, because the account's working memory is \
+         full",
+        "find the largest use under working_memory in /jsz?accounts=true, or raise \
+         max_working_memory";
 }

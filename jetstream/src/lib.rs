@@ -46,5 +46,6 @@ pub mod stream;
 pub mod text;
 pub mod types;
 pub mod util;
+pub mod working_memory;
 
 use parser::compat::{duration, quote};

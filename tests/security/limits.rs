@@ -16,11 +16,17 @@ struct Tenant {
 impl Tenant {
     /// `account` has more settings of the account.
     fn start(account: &str) -> Tenant {
+        Tenant::start_with("", account)
+    }
+
+    /// `jetstream` has more settings of the server's JetStream.
+    fn start_with(jetstream: &str, account: &str) -> Tenant {
         let store = tempfile::tempdir().expect("a directory");
         let server = Server::start(&format!(
             r#"server_name: s
             http: "127.0.0.1:-1"
-            jetstream {{ store_dir: {:?} }}
+            jetstream {{ store_dir: {:?}
+ {jetstream} }}
             mqtt {{ listen: "127.0.0.1:-1" }}
             no_auth_user: a
             accounts {{ A {{
@@ -166,7 +172,7 @@ fn the_message_ids_of_an_account_may_exceed_its_storage_limit() {
 
 #[test]
 fn the_open_batches_of_an_account_are_limited() {
-    let mut tenant = Tenant::start("");
+    let mut tenant = Tenant::start_with("max_working_memory: 16MB", "");
     tenant.stream("S", json!({"allow_atomic": true}));
     let payload = "x".repeat(1_000_000);
     // The second batch gets as far as the first: an abandoned one counts no longer.

@@ -66,6 +66,8 @@ struct Allowance {
     quick: u64,
     /// Messages that are given up, or found to be gone.
     passed: usize,
+    /// Whether the account has working memory for further pending messages.
+    has_memory: bool,
 }
 
 impl Allowance {
@@ -111,7 +113,7 @@ pub(super) enum Stall {
     Searching,
     /// The stream could not be read, or the receiver was backed up. A timer tries again.
     Unreadable,
-    /// The receiver of the next pull request is backed up.
+    /// The receiver of the next pull request is backed up, or the account's working memory is full.
     BackedUp,
 }
 
@@ -134,6 +136,7 @@ impl Consumer {
             search: MAX_SEARCHED_PER_TURN,
             quick: ALLOWANCE,
             passed: MAX_CHECKED_PER_TURN,
+            has_memory: self.has_memory_for_pending(),
         };
         self.insist_on_dead_letter();
         while delivered.messages < budget.messages && delivered.bytes < budget.bytes {
@@ -384,6 +387,12 @@ impl Consumer {
                 }
                 Err(error) => return Err(self.lookup_failed(&error, turn.store)),
             }
+        }
+
+        // Released messages are pending already too. Their acknowledgements free memory.
+        if !allowance.has_memory && !self.caught_up {
+            self.report_wait_for_memory();
+            return Err(Stall::BackedUp);
         }
 
         while let Some(list) = &mut self.skip_list {

@@ -75,6 +75,9 @@ pub enum ConsumerEffect {
         /// The last sequence that it had delivered.
         last: StreamSequence,
     },
+    /// The account's working memory is full, so a pull request was refused or new messages wait.
+    /// The subject is that of the consumer's requests or deliveries.
+    OutOfMemory(Bytes),
     /// A warning for the log.
     Warn(String),
     /// An error for the log.
@@ -82,6 +85,21 @@ pub enum ConsumerEffect {
 }
 
 impl ConsumerEffect {
+    /// About how many bytes the effect keeps in memory while it waits.
+    pub(crate) fn bytes(&self) -> u64 {
+        let texts = match self {
+            ConsumerEffect::Deliver(it) => {
+                it.reply.len() + it.subject().len() + it.header().len() + it.payload().len()
+            }
+            ConsumerEffect::Send { subject, reply, header } => {
+                subject.len() + reply.len() + header.len()
+            }
+            ConsumerEffect::ConfirmRemoval { subject, .. } => subject.len(),
+            _ => 0,
+        };
+        (size_of::<ConsumerEffect>() + texts) as u64
+    }
+
     /// Whether it confirms an acknowledgement.
     pub(crate) fn is_confirmation(&self) -> bool {
         match self {

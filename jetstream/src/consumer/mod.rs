@@ -37,6 +37,7 @@ mod unserved;
 mod ack_all;
 mod ack_replies;
 mod acks;
+mod charges;
 mod dead_letters;
 mod delivery;
 mod findings;
@@ -246,6 +247,7 @@ pub struct Consumer {
     has_moved: bool,
     /// The committed state, if the consumer is replicated.
     committed: Option<Box<CommittedState>>,
+    charges: Option<Box<charges::Charges>>,
 }
 
 /// How messages reach clients.
@@ -337,6 +339,7 @@ impl Consumer {
             closed: false,
             has_moved: false,
             committed: None,
+            charges: None,
             store: new.store,
         };
         if new.asleep {
@@ -474,8 +477,9 @@ impl Consumer {
     /// The effect that is next, if any.
     pub fn poll_effect(&mut self) -> Option<ConsumerEffect> {
         let effect = self.effects.pop_front();
-        if effect.is_none() && self.effects.capacity() > 0 {
+        if effect.is_none() {
             self.effects = VecDeque::new();
+            self.update_charges();
         }
         effect
     }

@@ -11,7 +11,7 @@ use crate::util::time::Timestamp;
 use bytes::Bytes;
 use std::time::Duration;
 
-const PIN_ID_LEN: usize = 22;
+pub(super) const PIN_ID_LEN: usize = 22;
 /// In a request that a leader passes on: the nanoseconds until its pin times out.
 const PIN_TIME_LEFT: &str = "Nats-Pin-Time-Left";
 

@@ -27,6 +27,9 @@ pub(super) const MAX_ALWAYS_CHECKED: usize = 512;
 /// The highest rank number of a request.
 const MAX_PRIORITY: i64 = 9;
 
+/// Client libraries recognise the first words, and pull again later.
+const OUT_OF_MEMORY: &str = "409 Exceeded MaxWaiting - the account's working memory is full";
+
 /// The status line for a refused request.
 type Refusal = String;
 
@@ -91,6 +94,10 @@ impl Consumer {
         self.make_room(turn);
         if request.no_wait {
             self.check_no_wait(turn, &request)?;
+        }
+        if !self.has_memory_for_pull() {
+            self.report_lack_of_memory();
+            return Err(OUT_OF_MEMORY.to_owned());
         }
 
         let now = turn.now;
@@ -191,13 +198,14 @@ impl Consumer {
         Ok(())
     }
 
-    /// Drops expired requests if the queue is full.
+    /// Drops expired requests if the queue or the account's working memory is full.
     fn make_room(&mut self, turn: &Turn<'_>) {
         let now = turn.now;
-        let Some(pull) = self.as_pull() else { return };
+        let Mode::Pull(pull) = &self.mode else { return };
         let is_due = now.saturating_since(pull.last_checked) > MIN_CHECK_INTERVAL;
-        if pull.waiting.is_full() && is_due {
+        if is_due && (pull.waiting.is_full() || !self.has_memory_for_pull()) {
             self.check_waiting(turn.interest, now, false);
+            self.update_charges();
         }
     }
 

@@ -283,7 +283,9 @@ impl Consumer {
             Some(committed) => {
                 committed.encoded = None;
                 committed.pin = None;
-                committed.store.force_update(state, Timestamp::ZERO)
+                committed.store.force_update(state, Timestamp::ZERO)?;
+                self.update_charges();
+                Ok(())
             }
             None => Ok(()),
         }

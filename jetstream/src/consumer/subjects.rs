@@ -8,7 +8,9 @@
 
 use crate::config::ConsumerConfig;
 use crate::stream::sourcing::names::short_hash;
+use crate::working_memory::WorkingMemory;
 use bytes::BytesMut;
+use std::sync::Arc;
 
 const ACK_PREFIX: &str = "$JS.ACK.";
 pub(super) const NEXT_PREFIX: &str = "$JS.API.CONSUMER.MSG.NEXT.";
@@ -20,7 +22,7 @@ const V2_TOKENS: usize = 11;
 const NO_DOMAIN: &str = "_";
 
 /// What all consumers of an account share.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct ConsumerContext {
     /// The account's name.
     pub account: String,
@@ -31,6 +33,8 @@ pub struct ConsumerContext {
     /// The longest message of the account; what a rate limit lets through at once, unless the
     /// stream has a limit of its own. 0 for none.
     pub max_payload: u64,
+    /// The meter of the account.
+    pub memory: Arc<WorkingMemory>,
 }
 
 /// The form of acknowledgement and flow control subjects.
@@ -302,7 +306,13 @@ mod tests {
         AckInfo { deliveries: 1, stream: 22, consumer: 333, timestamp: 4_444, pending: 0 };
 
     fn context(ack_format: AckFormat) -> ConsumerContext {
-        ConsumerContext { account: "$G".to_owned(), domain: None, ack_format, max_payload: 1 << 20 }
+        ConsumerContext {
+            account: "$G".to_owned(),
+            domain: None,
+            ack_format,
+            max_payload: 1 << 20,
+            memory: Arc::default(),
+        }
     }
 
     fn written(ack_format: AckFormat) -> String {

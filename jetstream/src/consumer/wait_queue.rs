@@ -2,9 +2,10 @@
 //!
 //! Requests are served round robin: the one at the front gets a message and, if it wants more,
 //! goes to the end; with priorities, to the end of those that rank alike. The number of requests
-//! is bounded by the consumer's `max_waiting`.
+//! is bounded by the consumer's `max_waiting`, and their size by the account's working memory.
 
 use super::imported_inbox::ImportedInbox;
+use super::priority::PIN_ID_LEN;
 use super::pull_request::PriorityRequest;
 use super::{OpenPull, ReplyInterest, Wanted};
 use crate::util::clock::ClockStep;
@@ -15,8 +16,10 @@ use std::time::Duration;
 
 /// The maximum number of requests that wait, whatever `max_waiting` says.
 const MAX_WAITING: usize = 65_536;
-/// The bytes of their reply subjects and group names at which no further request may wait.
-const MAX_WAITING_BYTES: u32 = 4 << 20;
+/// The bytes that a request takes besides its texts.
+const REQUEST_BYTES: usize = 256;
+/// Sizes are counted in this unit, so that their sum fits into the 32 bits that a consumer can spare.
+const UNIT_BYTES: usize = 64;
 
 /// A request that waits.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,11 +49,13 @@ pub(super) struct WaitingRequest {
 }
 
 impl WaitingRequest {
-    /// The bytes whose number its client chooses.
+    /// The memory that the request takes, in [`UNIT_BYTES`]. Pinning the request does not change it.
     fn size(&self) -> u32 {
-        let group = self.priority.as_ref().map_or(0, |it| it.group.len());
+        let texts = |it: &PriorityRequest| it.group.len() + it.id.len().max(PIN_ID_LEN);
+        let group = self.priority.as_deref().map_or(0, texts);
         let inbox = self.inbox.as_ref().map_or(0, |it| it.size());
-        u32::try_from(self.reply.len() + group + inbox).unwrap_or(MAX_WAITING_BYTES)
+        let bytes = REQUEST_BYTES + self.reply.len() + group + inbox;
+        u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
     }
 
     /// Whether its client still subscribes.
@@ -99,7 +104,7 @@ pub(super) struct WaitingQueue {
     /// Requests that end when there is nothing to deliver.
     no_wait: u32,
     /// The sum of [`WaitingRequest::size`].
-    bytes: u32,
+    size: u32,
     /// Not later than the first moment at which something is due.
     deadline: Option<Timestamp>,
 }
@@ -146,7 +151,12 @@ impl WaitingQueue {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.requests.len() >= self.max as usize || self.bytes >= MAX_WAITING_BYTES
+        self.requests.len() >= self.max as usize
+    }
+
+    /// The memory that the requests take.
+    pub(super) fn bytes(&self) -> u64 {
+        u64::from(self.size) * UNIT_BYTES as u64
     }
 
     /// Whether any request ends when there is nothing to deliver.
@@ -173,7 +183,7 @@ impl WaitingQueue {
             return Err(Full);
         }
         self.no_wait += u32::from(request.no_wait);
-        self.bytes = self.bytes.saturating_add(request.size());
+        self.size = self.size.saturating_add(request.size());
         self.deadline = self.deadline.into_iter().chain(request.deadline()).min();
         self.insert(request);
         Ok(())
@@ -214,7 +224,7 @@ impl WaitingQueue {
     fn record_removed(&mut self, removed: Option<&WaitingRequest>) {
         let no_wait = removed.is_some_and(|request| request.no_wait);
         self.no_wait = self.no_wait.saturating_sub(u32::from(no_wait));
-        self.bytes = self.bytes.saturating_sub(removed.map_or(0, WaitingRequest::size));
+        self.size = self.size.saturating_sub(removed.map_or(0, WaitingRequest::size));
         if self.requests.is_empty() {
             // An idle consumer holds no memory for requests.
             self.requests = VecDeque::new();
@@ -259,7 +269,7 @@ impl WaitingQueue {
     /// Then the deadline is exact.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut WaitingRequest) -> bool) {
         self.requests.retain_mut(&mut keep);
-        self.bytes = self.requests.iter().map(WaitingRequest::size).sum();
+        self.size = self.requests.iter().map(WaitingRequest::size).fold(0, u32::saturating_add);
         self.no_wait = self.requests.iter().map(|request| u32::from(request.no_wait)).sum();
         self.deadline = self.requests.iter().filter_map(WaitingRequest::deadline).min();
         if self.requests.is_empty() {
@@ -274,7 +284,7 @@ impl WaitingQueue {
 
     pub(super) fn drain(&mut self) -> VecDeque<WaitingRequest> {
         self.no_wait = 0;
-        self.bytes = 0;
+        self.size = 0;
         self.deadline = None;
         std::mem::take(&mut self.requests)
     }
@@ -320,15 +330,6 @@ mod tests {
             queue.check_invariants();
         }
         replies
-    }
-
-    #[test]
-    fn long_reply_subjects_fill_the_queue_sooner() {
-        let mut queue = WaitingQueue::new(MAX_WAITING, false);
-        let long = WaitingRequest { reply: vec![b'r'; 4_096].into(), ..request("", 1, None) };
-        assert_eq!((0..2_000).filter(|_| queue.add(long.clone()).is_ok()).count(), 1_024);
-        queue.remove_front();
-        assert_eq!(queue.add(long), Ok(()));
     }
 
     #[test]

@@ -526,6 +526,7 @@ pub(super) mod tests {
             domain: None,
             ack_format: AckFormat::V1,
             max_payload: 1 << 20,
+            memory: Default::default(),
         };
         let new = NewConsumer {
             name: name.into(),

@@ -15,6 +15,7 @@ use crate::stream::sourcing::StreamSourceInfo;
 use crate::types::StreamState;
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
+use crate::working_memory::WorkingMemoryReport;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -98,6 +99,7 @@ pub struct AccountDetail {
     ha_assets: usize,
     /// The account's requests to the API.
     pub api: ApiDetail,
+    working_memory: WorkingMemoryReport,
     /// The account's streams by name, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stream_detail: Vec<StreamDetail>,
@@ -293,6 +295,7 @@ impl Shard {
             accounts: 0,
             ha_assets: 0,
             api: ApiDetail { level: 0, total, errors },
+            working_memory: account.counters.memory.report(),
             stream_detail: Vec::new(),
             rest: None,
         };

@@ -6,6 +6,8 @@ use crate::guarantees::Guarantees;
 use crate::store::file::encryption::{Cipher, EncryptionConfig};
 use crate::stream::QueueLimits;
 use crate::stream::context::BatchLimits;
+use crate::working_memory::DEFAULT_MIN_BYTES;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -74,6 +76,8 @@ pub struct Settings {
     pub request_queue_limit: u64,
     /// Info and list requests that may wait to be served; 0 for any number.
     pub info_queue_limit: u64,
+    /// The lowest and the highest limit of an account's [working memory](crate::working_memory).
+    pub working_memory: RangeInclusive<u64>,
     /// Bounds on batches.
     pub batches: BatchLimits,
     /// Whether backups are in the form of servers before 2.15.
@@ -113,6 +117,7 @@ impl Settings {
             max_buffered_bytes: 0,
             request_queue_limit: 0,
             info_queue_limit: 0,
+            working_memory: DEFAULT_MIN_BYTES..=u64::MAX,
             batches: BatchLimits::default(),
             tar_backups: false,
             ack_format: AckFormat::V1,

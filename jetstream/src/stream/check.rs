@@ -1,7 +1,6 @@
 //! The checks a message passes before it is stored, in the Go server's order.
 
 use super::Stream;
-use super::context::MIN_MESSAGE_ID_BYTES;
 use super::counter::Counter;
 use super::decimal::Decimal;
 use super::message::{Inbound, Origin};
@@ -200,7 +199,7 @@ impl Stream {
         // the Go server, only a replicated stream recognises it first.
         let mut id = given(fields.message_id).filter(|_| self.config.mirror.is_none());
         if let Some(id) = id.take_if(|_| self.is_replicated()) {
-            self.check_message_id(id, now)?;
+            self.check_message_id(id, &proposal.subject, now)?;
         }
 
         let expected = rules::expected_last_of_subject(&fields, &proposal.subject)?;
@@ -229,7 +228,7 @@ impl Stream {
 
         rules::check_stream_source(&fields, trusted)?;
         if let Some(id) = id {
-            self.check_message_id(id, now)?;
+            self.check_message_id(id, &proposal.subject, now)?;
         }
         self.check_last_message_id(&fields, now)?;
         rules::check_rollup(&fields, &self.config, trusted)?;
@@ -237,16 +236,18 @@ impl Stream {
     }
 
     /// Checks that a message id is new, and that the account has room to remember it.
-    pub(super) fn check_message_id(&mut self, id: &[u8], now: Timestamp) -> Result<(), Refusal> {
+    pub(super) fn check_message_id(
+        &mut self,
+        id: &[u8],
+        subject: &Bytes,
+        now: Timestamp,
+    ) -> Result<(), Refusal> {
         self.recover_ids(now).map_err(|error| unreadable(error, &*self.store))?;
         if let Some(sequence) = self.dedupe.find(id, now) {
             return Err(Refusal::Duplicate(sequence));
         }
-        let storage = self.config.storage;
-        let used = self.context.overhead.message_ids(storage).total();
-        if self.config.duplicate_window > 0
-            && !self.context.allows_overhead(storage, used, MIN_MESSAGE_ID_BYTES)
-        {
+        if !self.dedupe.has_room(&self.context.memory) {
+            self.intervene(Intervention::WorkingMemory, subject.clone());
             let reason = "too many message ids in duplicate windows";
             return Err(ErrorKind::AccountResourcesExceeded.because(reason).into());
         }

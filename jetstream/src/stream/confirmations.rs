@@ -8,9 +8,12 @@
 
 use super::{Outbound, QueueReaders, Stream, StreamEffect};
 use crate::config::RetentionPolicy;
+use crate::intervention::Intervention;
 use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
+use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
+use crate::working_memory::{Use, WorkingMemory};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,20 +22,24 @@ use std::time::Duration;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// A confirmation is dropped after so many sweeps, which outlast elections and a client's patience.
 const MAX_SWEEPS: u8 = 120;
-/// The bytes of one stream's reply subjects, each counted with [`OVERHEAD`] more.
-const MAX_BYTES: usize = 4 << 20;
+/// The bytes that a held confirmation takes besides its reply subject.
 const OVERHEAD: usize = 128;
 
 /// The confirmations that one stream holds.
-#[derive(Default)]
 pub(super) struct HeldConfirmations {
     /// Each job and reply subject, with the number of sweeps that it has waited.
     waiting: BTreeMap<(StreamSequence, Bytes), u8>,
     bytes: usize,
+    charge: Charge,
     sweep_at: Option<Timestamp>,
 }
 
 impl HeldConfirmations {
+    pub(super) fn new(memory: &WorkingMemory) -> Self {
+        let charge = memory.charge(Use::Replies);
+        HeldConfirmations { waiting: BTreeMap::new(), bytes: 0, charge, sweep_at: None }
+    }
+
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         self.sweep_at
     }
@@ -43,11 +50,12 @@ impl HeldConfirmations {
 
     fn insert(&mut self, job: StreamSequence, reply: Bytes, sweeps: u8, now: Timestamp) {
         let bytes = reply.len() + OVERHEAD;
-        if sweeps >= MAX_SWEEPS || self.bytes + bytes > MAX_BYTES {
+        if sweeps >= MAX_SWEEPS {
             return;
         }
         if self.waiting.insert((job, reply), sweeps).is_none() {
             self.bytes += bytes;
+            self.charge.set_rounded(self.bytes as u64);
         }
         self.sweep_at.get_or_insert(now.saturating_add(SWEEP_INTERVAL));
     }
@@ -58,6 +66,7 @@ impl HeldConfirmations {
         let key = (key.0 == job).then(|| key.clone())?;
         self.waiting.remove(&key);
         self.bytes -= key.1.len() + OVERHEAD;
+        self.charge.set_rounded(self.bytes as u64);
         Some(key.1)
     }
 }
@@ -87,7 +96,12 @@ impl Stream {
         if !self.confirms_removals() || self.has_removed(job) {
             return Some(reply);
         }
-        self.confirmations.insert(job, reply, 0, now);
+        // The acknowledgement itself is applied in any case, and its client may ask again.
+        if self.context.memory.admits(Use::Replies, &self.confirmations.charge) {
+            self.confirmations.insert(job, reply, 0, now);
+        } else {
+            self.intervene(Intervention::WorkingMemory, reply);
+        }
         None
     }
 
@@ -101,7 +115,8 @@ impl Stream {
     /// Sends the confirmations that need not wait any longer, and drops the old ones.
     pub(super) fn sweep_confirmations(&mut self, now: Timestamp) {
         let is_copied = self.replica_status().readers == QueueReaders::Copies;
-        for ((job, reply), sweeps) in std::mem::take(&mut self.confirmations).waiting {
+        let empty = HeldConfirmations::new(&self.context.memory);
+        for ((job, reply), sweeps) in std::mem::replace(&mut self.confirmations, empty).waiting {
             if is_copied || self.has_removed(job) {
                 self.send_confirmation(reply);
             } else {
@@ -129,13 +144,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_confirmations_are_bounded_and_leave_with_their_own_job() {
-        let mut held = HeldConfirmations::default();
-        let reply = Bytes::from(vec![b'r'; MAX_BYTES / 2 - OVERHEAD]);
-        for (job, sweeps) in [(1, MAX_SWEEPS), (2, 0), (2, 0), (3, 0), (4, 0)] {
+    fn held_confirmations_are_charged_and_leave_with_their_own_job() {
+        let memory = WorkingMemory::default();
+        let mut held = HeldConfirmations::new(&memory);
+        let reply = Bytes::from(vec![b'r'; (1 << 20) - OVERHEAD]);
+        for (job, sweeps) in [(1, MAX_SWEEPS), (2, 0), (2, 0), (3, 0)] {
             held.insert(StreamSequence::new(job), reply.clone(), sweeps, Timestamp::ZERO);
         }
-        let found = [1, 2, 2, 3, 4].map(|job| held.pop(StreamSequence::new(job)).is_some());
-        assert_eq!((found, held.bytes), ([false, true, false, true, false], 0));
+        assert_eq!(memory.report().used, 2 << 20);
+        let found = [1, 2, 2, 3].map(|job| held.pop(StreamSequence::new(job)).is_some());
+        assert_eq!((found, memory.report().used), ([false, true, false, true], 0));
     }
 }

@@ -7,16 +7,11 @@ use crate::store::Store;
 use crate::store::error::StoreResult;
 use crate::store::memory::MemoryStore;
 use crate::util::meter::Meter;
+use crate::working_memory::WorkingMemory;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-
-/// Open atomic batches may take this many bytes, however little the account may store.
-pub(super) const MIN_STAGED_BYTES: u64 = 16 << 20;
-/// Message ids may take this many bytes, however little the account may store. Ids outlive their
-/// messages, so their number depends on the publish rate and not on the storage limit.
-pub(super) const MIN_MESSAGE_ID_BYTES: u64 = 256 << 20;
 
 /// The resource limits of the account and the server. Answers may be slightly stale.
 pub trait Resources: Send + Sync {
@@ -42,11 +37,6 @@ pub trait Resources: Send + Sync {
     fn allows_excess(&self, _allowance: Allowance, _replicas: i64, _bytes: u64) -> bool {
         false
     }
-
-    /// The bytes that the account may store in all its tiers together; `None` without a limit.
-    fn account_limit(&self, _storage: StorageType) -> Option<u64> {
-        None
-    }
 }
 
 /// How far a write that leads to free space may exceed the storage limits.
@@ -58,32 +48,18 @@ pub struct Allowance {
     pub server_bytes: i64,
 }
 
-/// What the streams of one account hold on this server besides their messages. It is no part of the
-/// account's usage, which clients and Go servers read, and so is limited separately.
+/// The messages that the leaders of one account have proposed on this server and not stored yet.
+/// They count towards the account's storage limits. By storage, and by the number of replicas from
+/// one to five.
 #[derive(Debug, Default)]
-pub struct Overhead {
-    message_ids: [Meter; 2],
-    staged: [Meter; 2],
-    /// By storage, and by the number of replicas from one to five.
-    proposed: [[Meter; 5]; 2],
-}
+pub struct ProposedBytes([[Meter; 5]; 2]);
 
-impl Overhead {
-    /// The duplicate windows of the streams with this kind of storage.
-    pub(super) fn message_ids(&self, storage: StorageType) -> &Meter {
-        &self.message_ids[usize::from(storage == StorageType::File)]
-    }
-
-    /// The messages that leaders have proposed and not stored yet, for the streams with the storage
-    /// and the replica count of `config`, which share a tier.
-    pub(super) fn proposed(&self, config: &StreamConfig) -> &Meter {
-        let by_replicas = &self.proposed[usize::from(config.storage == StorageType::File)];
+impl ProposedBytes {
+    /// The meter of the streams with the storage and the replica count of `config`, which share a
+    /// tier.
+    pub(super) fn of_tier(&self, config: &StreamConfig) -> &Meter {
+        let by_replicas = &self.0[usize::from(config.storage == StorageType::File)];
         &by_replicas[config.num_replicas.clamp(1, 5) as usize - 1]
-    }
-
-    /// The open atomic batches of the streams with this kind of storage.
-    pub(super) fn staged(&self, storage: StorageType) -> &Meter {
-        &self.staged[usize::from(storage == StorageType::File)]
     }
 }
 
@@ -201,7 +177,9 @@ pub struct StreamContext {
     /// What account and server have room for.
     pub resources: Arc<dyn Resources>,
     /// Shared by all streams of the account.
-    pub overhead: Arc<Overhead>,
+    pub proposed: Arc<ProposedBytes>,
+    /// The meter of the account.
+    pub memory: Arc<WorkingMemory>,
     /// Where atomic batches wait.
     pub staging: Box<dyn StagingArea>,
     /// The server's defaults.
@@ -215,14 +193,6 @@ pub struct StreamContext {
     pub seed: u64,
 }
 
-impl StreamContext {
-    /// Whether the account may hold `bytes` of one kind of [`Overhead`]. The limit is the account's
-    /// storage limit, but at least `floor`.
-    pub(super) fn allows_overhead(&self, storage: StorageType, bytes: u64, floor: u64) -> bool {
-        bytes <= floor || self.resources.account_limit(storage).is_none_or(|limit| bytes <= limit)
-    }
-}
-
 impl Default for StreamContext {
     /// An account without limits on a server with default settings; batches wait in memory.
     fn default() -> Self {
@@ -234,7 +204,8 @@ impl Default for StreamContext {
             batches: BatchLimits::default(),
             batch_count: Arc::default(),
             resources: Arc::new(Unlimited),
-            overhead: Arc::default(),
+            proposed: Arc::default(),
+            memory: Arc::default(),
             staging: Box::new(MemoryStaging),
             guarantees: Guarantees::default(),
             api_reply_v2: false,

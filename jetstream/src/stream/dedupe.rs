@@ -8,8 +8,9 @@ use crate::store::filter::SubjectFilter;
 use crate::store::{Lookup, Store};
 use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
-use crate::util::meter::{Charge, Meter};
+use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
+use crate::working_memory::{Use, WorkingMemory};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::borrow::Cow;
@@ -135,11 +136,17 @@ impl Dedupe {
         Dedupe { window: window_of(window_nanos), ..Dedupe::default() }
     }
 
-    /// Counts the ids in `meter` from now on.
-    pub(super) fn charged_to(mut self, meter: &Meter) -> Self {
-        self.charge = Some(meter.charge(0));
+    /// Counts the ids in `memory` from now on.
+    pub(super) fn charged_to(mut self, memory: &WorkingMemory) -> Self {
+        self.charge = Some(memory.charge(Use::MessageIds));
         self.update_charge();
         self
+    }
+
+    /// Whether `memory` has room for another id. Without a window, no id is kept.
+    pub(super) fn has_room(&self, memory: &WorkingMemory) -> bool {
+        self.window.is_zero()
+            || self.charge.as_ref().is_none_or(|own| memory.admits(Use::MessageIds, own))
     }
 
     fn update_charge(&mut self) {

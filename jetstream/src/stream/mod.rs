@@ -88,6 +88,7 @@ use crate::util::clock::ClockStep;
 use crate::util::flow::Flow;
 use crate::util::random::Random;
 use crate::util::time::Timestamp;
+use crate::working_memory::WorkingMemory;
 use ack::AckWriter;
 use apply::BatchMember;
 use batch::{AtomicBatches, FastBatches, FastReply};
@@ -189,13 +190,12 @@ impl Stream {
             ack: AckWriter::new(&config.name, context.domain.as_deref()),
             last_sequence: state.last_seq,
             last_message_id: Vec::new(),
-            dedupe: Dedupe::new(config.duplicate_window)
-                .charged_to(context.overhead.message_ids(config.storage)),
+            dedupe: Dedupe::new(config.duplicate_window).charged_to(&context.memory),
             recent_ids: None,
             id_recovery: IdRecovery::Due,
             interest: Interest::default(),
             flow: Flow::default(),
-            confirmations: HeldConfirmations::default(),
+            confirmations: HeldConfirmations::new(&context.memory),
             transform: transform_of(&config),
             republish: Republish::of(&config),
             atomic: AtomicBatches::default(),
@@ -303,7 +303,7 @@ impl Stream {
             Some(read) => read,
             None => Dedupe::read(&mut *self.store, window, last, now)?,
         };
-        self.dedupe = read.charged_to(self.context.overhead.message_ids(self.config.storage));
+        self.dedupe = read.charged_to(&self.context.memory);
         Ok(())
     }
 
@@ -529,6 +529,11 @@ impl Stream {
     /// The name of the stream's account.
     pub fn account(&self) -> &str {
         &self.context.account
+    }
+
+    /// The working memory of the stream's account.
+    pub fn working_memory(&self) -> &WorkingMemory {
+        &self.context.memory
     }
 
     /// The state, without lists.

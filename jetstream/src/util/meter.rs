@@ -6,6 +6,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// The unit of [`Charge::set_rounded`].
+pub const ROUNDING_BYTES: u64 = 16 << 10;
+
 /// A sum of bytes that threads share. A clone is the same meter.
 #[derive(Clone, Debug, Default)]
 pub struct Meter(Arc<Total>);
@@ -51,10 +54,15 @@ impl Charge {
         self.meter.total().saturating_sub(self.bytes)
     }
 
-    /// Like [`Charge::set`], rounded down to 64 KiB. For the message path, where shards must seldom
-    /// write what they share.
+    /// Whether the charge counts nothing.
+    pub fn is_zero(&self) -> bool {
+        self.bytes == 0
+    }
+
+    /// Like [`Charge::set`], rounded down to [`ROUNDING_BYTES`]. For the message path, where shards
+    /// must seldom write what they share.
     pub fn set_rounded(&mut self, bytes: u64) {
-        self.set(bytes - bytes % (64 << 10));
+        self.set(bytes - bytes % ROUNDING_BYTES);
     }
 }
 

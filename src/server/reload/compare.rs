@@ -396,6 +396,8 @@ fn compare_jetstream(
         let [old_rate, new_rate] =
             [was, is].map(|it| it.max_catchup_rate.unwrap_or(DEFAULT_CATCHUP_RATE));
         fixed("JetStreamMaxCatchupRate", &old_rate, &new_rate)?;
+        let [old_memory, new_memory] = [was, is].map(|it| it.max_working_memory.unwrap_or(0));
+        fixed("JetStreamMaxWorkingMemory", &old_memory, &new_memory)?;
         fixed("JetStreamShards", &was.shards.unwrap_or(0), &is.shards.unwrap_or(0))?;
     }
     fixed("StreamMaxBufferedMsgs", &was.max_buffered_messages, &is.max_buffered_messages)?;

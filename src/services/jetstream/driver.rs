@@ -571,7 +571,11 @@ impl Host for Driver<'_> {
     fn is_backed_up(&self, account: &str, subject: &[u8]) -> bool {
         let Subscriptions { accounts, budget, .. } = &*self.subscriptions;
         let Some(account) = accounts.get(account) else { return false };
-        let lookup = || self.publisher.is_backed_up(account, subject);
+        let lookup = || {
+            let window = account.rate_limits.window_of(subject);
+            window.is_some_and(|window| window.is_full(Instant::now()))
+                || self.publisher.is_backed_up(account, subject)
+        };
         budget.is_backed_up(account) || budget.look_up(account, lookup).unwrap_or(true)
     }
 

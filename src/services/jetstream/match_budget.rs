@@ -18,6 +18,7 @@ use crate::core::server::ServerCore;
 use ::sublist::steps;
 use jetstream::admission::Cause;
 use jetstream::intervention::Intervention;
+use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use jetstream::shard::Outgoing;
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -295,6 +296,14 @@ fn publish(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> b
         header: untraced.as_deref().unwrap_or(message.header),
         body: message.payload,
     };
+    // A stream that stores the deliveries paces the consumer as it paces a client.
+    if message.cause == Cause::Delivery
+        && message.payload.len() >= MIN_CREDITED_BYTES
+        && let Some(window) = from.account().rate_limits.window_of(message.to)
+    {
+        window.record(message.payload.len());
+    }
+
     if message.to == message.subject {
         publisher.publish(from, message.cause, &sent)
     } else {

@@ -19,8 +19,10 @@ use jetstream::shard::accounts::usage;
 use jetstream::shard::{AccountSpec, Keys, Settings, Tiers};
 use jetstream::store::file::encryption::Cipher;
 use jetstream::stream::context::BatchLimits;
+use jetstream::working_memory::DEFAULT_MIN_BYTES;
 use nix::unistd::{AccessFlags, access};
 use platform::DiskSpace;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -91,12 +93,24 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         max_buffered_bytes: positive(o.max_buffered_size),
         request_queue_limit: positive(o.request_queue_limit),
         info_queue_limit: positive(o.info_queue_limit),
+        working_memory: working_memory(o),
         batches: batches(o),
         tar_backups: has_flag("js_tar_backups"),
         ack_format: if has_flag("js_ack_fc_v2") { AckFormat::V2 } else { AckFormat::V1 },
         api_reply_v2: has_flag("js_api_reply_v2"),
         snapshot_sources: has_flag("js_snapshot_sources"),
     })
+}
+
+/// The lowest and the highest limit of an account's working memory. By default, an account without
+/// storage limits may use half of the machine's memory.
+fn working_memory(options: &JetStreamOptions) -> RangeInclusive<u64> {
+    match (options.max_working_memory, limits::usable_memory_bytes()) {
+        (Some(bytes), _) => bytes..=bytes,
+        // The size of the machine is unknown.
+        (None, 0) => DEFAULT_MIN_BYTES..=u64::MAX,
+        (None, machine) => DEFAULT_MIN_BYTES.min(machine / 2)..=machine / 2,
+    }
 }
 
 /// Whether JetStream runs in clustered mode.

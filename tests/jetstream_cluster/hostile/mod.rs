@@ -19,6 +19,7 @@ mod connection;
 mod deployment;
 mod forms;
 mod load;
+mod memory;
 mod permissions;
 mod surfaces;
 mod tenant;

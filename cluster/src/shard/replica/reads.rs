@@ -14,9 +14,12 @@ use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::error::ErrorKind;
 use jetstream::api::subjects::Call;
 use jetstream::guarantees::ReadConsistency;
+use jetstream::intervention::Intervention;
 use jetstream::shard::{GroupId, Incoming, Outgoing, Shard, StreamId, Target};
 use jetstream::stream::Outbound;
+use jetstream::util::meter::Charge;
 use jetstream::util::time::Timestamp;
+use jetstream::working_memory::{Use, WorkingMemory};
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,8 +27,7 @@ use std::collections::{BTreeMap, VecDeque};
 const MAX_WAIT: Time = Time::from_secs(2);
 /// How often waiting reads are checked against [`MAX_WAIT`].
 const EXPIRY_INTERVAL: Time = Time::from_millis(50);
-/// The bytes of one stream's waiting reads, each counted with [`READ_BYTES`] more.
-const MAX_WAITING_BYTES: usize = 8 << 20;
+/// The bytes that a waiting read takes besides its texts.
 const READ_BYTES: usize = 256;
 
 const NO_QUORUM: &[u8] = b"NATS/1.0 503 No Quorum\r\n\r\n";
@@ -55,6 +57,16 @@ impl Read {
             }
     }
 
+    /// The subject of the request, or of the refusal.
+    fn subject(&self) -> &[u8] {
+        match self {
+            Read::DirectGet(_, message) => &message.subject,
+            Read::MessageGet(request) => &request.message().subject,
+            Read::Refusal(reply, _) => &reply.subject,
+            Read::Start(_) => b"",
+        }
+    }
+
     /// A refusal has read the state before its round, which proves that state current only while
     /// the same leader leads.
     fn is_outdated(&self, raft: Option<&Raft>) -> bool {
@@ -71,6 +83,17 @@ fn led_term(raft: &Raft) -> Option<Term> {
 struct Queue {
     reads: VecDeque<(ReadTicket, Time, Read)>,
     bytes: usize,
+    /// Shows `bytes` in the account's working memory, once a read has been admitted behind another.
+    charge: Option<Charge>,
+}
+
+impl Queue {
+    fn set_bytes(&mut self, bytes: usize) {
+        self.bytes = bytes;
+        if let Some(charge) = &mut self.charge {
+            charge.set_rounded(bytes as u64);
+        }
+    }
 }
 
 /// The waiting reads of one shard; see the module.
@@ -131,8 +154,14 @@ impl Reads {
             self.due = now + EXPIRY_INTERVAL;
         }
         let queue = self.queues.entry(id).or_default();
-        queue.bytes += read.bytes();
+        queue.set_bytes(queue.bytes + read.bytes());
         queue.reads.push_back((ticket, now + MAX_WAIT, read));
+    }
+
+    /// Returns whether `memory` has room for another read of the group `id`. An empty queue has.
+    fn admits(&mut self, id: GroupId, memory: &WorkingMemory) -> bool {
+        let Some(queue) = self.queues.get_mut(&id) else { return true };
+        memory.admits(Use::Replies, queue.charge.get_or_insert_with(|| memory.charge(Use::Replies)))
     }
 
     /// The groups that have reads, in the order in which they are served.
@@ -162,7 +191,7 @@ impl Reads {
         }
 
         let (.., read) = queue.reads.pop_front()?;
-        queue.bytes -= read.bytes();
+        queue.set_bytes(queue.bytes - read.bytes());
         if queue.reads.is_empty() {
             self.queues.remove(&id);
         }
@@ -181,11 +210,17 @@ impl Replicas {
     /// it has no group or a Go member.
     pub(crate) fn read(&self, stream: StreamId, read: Read, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.group_id(stream) else { return serve(stream, read, None, cx) };
-        let is_full = cx.work.reads.queues.get(&id).is_some_and(|it| it.bytes > MAX_WAITING_BYTES);
+        let memory = cx.engine.stream(stream).map(|it| it.working_memory());
+        let is_full = memory.is_some_and(|memory| !cx.work.reads.admits(id, memory));
         match begin(id, cx) {
             None => serve(stream, read, Some(NO_QUORUM), cx),
             Some(None) => serve(stream, read, None, cx),
-            Some(Some(_)) if is_full => serve(stream, read, Some(TOO_MANY), cx),
+            Some(Some(_)) if is_full => {
+                if let Some(account) = cx.engine.stream(stream).map(|it| it.account()) {
+                    cx.out.intervene(account, Intervention::WorkingMemory, read.subject());
+                }
+                serve(stream, read, Some(TOO_MANY), cx);
+            }
             Some(Some(ticket)) => cx.work.reads.push(id, ticket, read, cx.time),
         }
     }

@@ -67,6 +67,8 @@ pub struct ConsumerFiles {
     first: Option<Box<FirstWrites>>,
     /// The [`codec::encoded_at`] of the state that was read, until its times are converted.
     pub(super) written: Option<Timestamp>,
+    /// The write that was started and not ended.
+    pub(super) under_way: Option<Arc<DiskJob>>,
 }
 
 /// What the next job does before anything else.
@@ -97,6 +99,7 @@ impl ConsumerFiles {
             key: None,
             first: None,
             written: None,
+            under_way: None,
         };
 
         let is_new = !files.exists(META)?;

@@ -48,8 +48,6 @@ pub struct ConsumerStore {
     was_set: bool,
     /// When the next write may happen.
     write_from: Timestamp,
-    /// The write that was started and not ended.
-    under_way: Option<Arc<DiskJob>>,
     closed: bool,
 }
 
@@ -102,7 +100,6 @@ impl ConsumerStore {
             files: files.map(Box::new),
             dirty: false,
             write_from,
-            under_way: None,
             closed: false,
         })
     }
@@ -319,7 +316,7 @@ impl ConsumerStore {
     /// When [`ConsumerStore::start_write`] has something to write, if it has. While a write is
     /// under way, there is none.
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        (self.has_changes() && !self.closed && self.under_way.is_none()).then_some(self.write_from)
+        (self.has_changes() && !self.closed && !self.is_writing()).then_some(self.write_from)
     }
 
     /// The wall clock was set.
@@ -350,12 +347,17 @@ impl ConsumerStore {
 
     /// Whether all changes are written.
     pub fn is_written(&self) -> bool {
-        !self.has_changes() && self.under_way.is_none()
+        !self.has_changes() && !self.is_writing()
     }
 
     /// Whether a write is under way.
     pub fn is_writing(&self) -> bool {
-        self.under_way.is_some()
+        self.files.as_ref().is_some_and(|files| files.under_way.is_some())
+    }
+
+    /// Replaces the write that is under way, and returns the former. Only files are written.
+    fn replace_write(&mut self, job: Option<Arc<DiskJob>>) -> Option<Arc<DiskJob>> {
+        std::mem::replace(&mut self.files.as_mut()?.under_way, job)
     }
 
     /// Makes the next write due at once.
@@ -392,7 +394,7 @@ impl ConsumerStore {
         self.write_from = now.saturating_add(WRITE_INTERVAL);
         self.was_set |= self.dirty;
         self.dirty = false;
-        self.under_way = Some(job.clone());
+        self.replace_write(Some(job.clone()));
         Some(job)
     }
 
@@ -401,7 +403,7 @@ impl ConsumerStore {
     /// # Errors
     /// The write failed; the state remains dirty.
     pub fn end_write(&mut self) -> StoreResult<()> {
-        let Some(job) = self.under_way.take() else { return Ok(()) };
+        let Some(job) = self.replace_write(None) else { return Ok(()) };
         let (Err(failure), Some(files)) = (job.run(), &mut self.files) else { return Ok(()) };
         self.dirty = true;
         // The failed job may have included the configuration.
@@ -427,7 +429,7 @@ impl ConsumerStore {
     /// The write failed; the store is closed regardless.
     pub fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
         let Some(job) = self.start_stop(now) else { return Ok(()) };
-        self.under_way = Some(job);
+        self.replace_write(Some(job));
         self.end_write()
     }
 
@@ -441,7 +443,7 @@ impl ConsumerStore {
         self.hurry();
         let job = self.start_write(now);
         self.closed = true;
-        self.under_way = None;
+        self.replace_write(None);
         job
     }
 
@@ -455,7 +457,7 @@ impl ConsumerStore {
         }
         self.closed = true;
         // A file that is still being written would keep its directory from being removed.
-        if let Some(job) = self.under_way.take() {
+        if let Some(job) = self.replace_write(None) {
             job.abandon();
         }
         self.files.as_deref_mut().map_or(Ok(()), ConsumerFiles::remove)
@@ -465,7 +467,7 @@ impl ConsumerStore {
     pub fn stream_deleted(&mut self) {
         self.closed = true;
         // The job must not touch the files of a new consumer with the same path.
-        if let Some(job) = self.under_way.take() {
+        if let Some(job) = self.replace_write(None) {
             job.abandon();
         }
     }

@@ -137,6 +137,7 @@ pub(super) fn context() -> Arc<ConsumerContext> {
         domain: None,
         ack_format: AckFormat::V1,
         max_payload: 0,
+        memory: Arc::default(),
     })
 }
 

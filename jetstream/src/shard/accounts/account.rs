@@ -118,6 +118,7 @@ impl Accounts {
         let name = &spec.name;
         let settings = &self.settings;
         let enabled = spec.limits.is_some();
+        let counters = self.catalog.counters(name);
         let account = self.by_name.entry(name.clone()).or_insert_with(|| Account {
             usage: Arc::default(),
             limits: Arc::default(),
@@ -131,8 +132,9 @@ impl Accounts {
                 domain: settings.domain.clone(),
                 ack_format: settings.ack_format,
                 max_payload: settings.max_payload,
+                memory: counters.memory.clone(),
             }),
-            counters: self.catalog.counters(name),
+            counters,
             recovery: None,
         });
 
@@ -140,6 +142,7 @@ impl Accounts {
             self.catalog.set_account(name, spec.limits.clone().unwrap_or_default(), self.shard);
         let changes_tiers = !account.limits.keys().eq(limits.keys());
         account.usage.set_limits(&limits, |tier| account.counters.tier(tier, self.shard.count));
+        account.counters.memory.set_limit(usage::combined_limit(&limits), &settings.working_memory);
         account.limits = limits;
         account.enabled = enabled;
         account.owns_cluster_traffic = spec.owns_cluster_traffic;

@@ -333,6 +333,13 @@ pub fn storage_limit(limits: &AccountLimits, storage: StorageType) -> i64 {
     }
 }
 
+/// The bytes that an account may store in memory and in files, in all its tiers together; `None`
+/// if any of these limits is not set.
+pub fn combined_limit(tiers: &Tiers) -> Option<u64> {
+    let mut limits = tiers.values().flat_map(|limits| [limits.max_memory, limits.max_storage]);
+    limits.try_fold(0_u64, |sum, limit| Some(sum.saturating_add(u64::try_from(limit).ok()?)))
+}
+
 /// The limit of a tier for all replicas together; negative if there is none.
 fn total_limit(tier: &str, limits: &AccountLimits, storage: StorageType, replicas: i64) -> i64 {
     let limit = storage_limit(limits, storage);
@@ -418,12 +425,6 @@ pub struct StreamResources {
 impl Resources for StreamResources {
     fn is_disk_full(&self) -> bool {
         self.server.is_disk_full.load(Ordering::Relaxed)
-    }
-
-    fn account_limit(&self, storage: StorageType) -> Option<u64> {
-        self.account.tiers.read().values().try_fold(0_u64, |sum, (limits, _)| {
-            Some(sum.saturating_add(u64::try_from(storage_limit(limits, storage)).ok()?))
-        })
     }
 
     fn server_exhausted(&self, storage: StorageType) -> bool {

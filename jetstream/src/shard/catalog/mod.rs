@@ -26,8 +26,9 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{StorageType, StreamConfig};
 use crate::overlaps::have_collision;
 use crate::shard::{GlobalStreamId, Settings};
-use crate::stream::context::{BatchCount, Overhead};
+use crate::stream::context::{BatchCount, ProposedBytes};
 use crate::util::work_counter;
+use crate::working_memory::WorkingMemory;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
@@ -67,8 +68,10 @@ pub(crate) struct AccountCounters {
     pub snapshots: AtomicUsize,
     /// Bytes of removed messages that these snapshots keep.
     pub kept_bytes: AtomicI64,
-    /// Message ids and open atomic batches.
-    pub overhead: Arc<Overhead>,
+    /// Proposals that count towards the storage limits.
+    pub proposed: Arc<ProposedBytes>,
+    /// The account's memory besides its stored messages.
+    pub memory: Arc<WorkingMemory>,
     /// An entry lives as long as some shard has the tier.
     tiers: Mutex<BTreeMap<String, Weak<Bytes>>>,
 }

@@ -25,13 +25,18 @@ use crate::shard::{
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::types::{SequencePair, StreamSequence};
+use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
+use crate::working_memory::{Use, WorkingMemory};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::task::Poll;
 
 /// Uncommitted proposals at which a consumer stops delivering.
 const MAX_UNCOMMITTED: u64 = 16_384;
+/// The same in bytes of deliveries. They leave together when they are committed, and no receiver
+/// can hold them back then.
+const MAX_UNSENT_BYTES: u64 = 8 << 20;
 /// Acknowledgements that gain nothing by waiting for more: they fill an append entry.
 const FULL_ENTRY: usize = 512;
 
@@ -64,6 +69,9 @@ pub(crate) struct Unsent {
     proposals: Vec<ConsumerOp>,
     /// The held effects, each with the number of the proposal that it waits for.
     effects: VecDeque<(u64, ConsumerEffect)>,
+    /// The sum of [`ConsumerEffect::bytes`] of `effects`.
+    bytes: u64,
+    charge: Charge,
     responses: VecDeque<(u64, PendingReply)>,
     proposed: u64,
     committed: u64,
@@ -74,6 +82,15 @@ pub(crate) struct Unsent {
 }
 
 impl Unsent {
+    fn new(memory: &WorkingMemory) -> Unsent {
+        Unsent { charge: memory.charge(Use::Deliveries), ..Unsent::default() }
+    }
+
+    fn set_bytes(&mut self, bytes: u64) {
+        self.bytes = bytes;
+        self.charge.set_rounded(bytes);
+    }
+
     pub(crate) fn has_proposals(&self) -> bool {
         !self.proposals.is_empty() || self.has_new_requests
     }
@@ -122,6 +139,7 @@ impl ConsumerEntry {
         {
             // They would overtake earlier messages, and are resent with them.
             unsent.effects.retain(|(_, effect)| !matches!(effect, ConsumerEffect::Deliver(_)));
+            unsent.set_bytes(unsent.effects.iter().map(|(_, effect)| effect.bytes()).sum());
         }
         self.consumer.interest_changed(active, now);
     }
@@ -133,8 +151,11 @@ impl ConsumerEntry {
 
     /// Whether the consumer must not deliver more until its RAFT group has caught up.
     pub(crate) fn awaits_quorum(&self) -> bool {
-        let is_ahead = |unsent: &Unsent| unsent.proposed > unsent.committed + MAX_UNCOMMITTED;
-        self.unsent.as_deref().is_some_and(is_ahead)
+        self.unsent.as_deref().is_some_and(|unsent| {
+            unsent.proposed > unsent.committed + MAX_UNCOMMITTED
+                || unsent.bytes > MAX_UNSENT_BYTES
+                || !self.consumer.working_memory().admits(Use::Deliveries, &unsent.charge)
+        })
     }
 
     /// The consumer's next effect that need not wait for a proposal.
@@ -145,7 +166,9 @@ impl ConsumerEntry {
 
         let committed = unsent.committed;
         if unsent.effects.front().is_some_and(|(number, _)| *number <= committed) {
-            return unsent.effects.pop_front().map(|(_, effect)| effect);
+            let (_, effect) = unsent.effects.pop_front()?;
+            unsent.set_bytes(unsent.bytes.saturating_sub(effect.bytes()));
+            return Some(effect);
         }
         if unsent.effects.is_empty() {
             unsent.effects.shrink_to(0);
@@ -168,6 +191,7 @@ impl ConsumerEntry {
             if !waits || unsent.proposed <= committed {
                 return Some(effect);
             }
+            unsent.set_bytes(unsent.bytes + effect.bytes());
             unsent.effects.push_back((unsent.proposed, effect));
         }
     }
@@ -376,7 +400,7 @@ impl StreamEntry {
         consumer.inherit_activity(&entry.consumer);
         let former = std::mem::replace(&mut entry.consumer, consumer);
         entry.handover = Handover::None;
-        entry.unsent = leads.then(Box::default);
+        entry.unsent = leads.then(|| Box::new(Unsent::new(entry.consumer.working_memory())));
         if former.store().state().is_ok_and(|state| state.entries() > LARGE_STATE) {
             cx.jobs.spawn_free(&self.account, former);
         }

@@ -7,6 +7,7 @@ use super::retention::Release;
 use crate::admission::Cause;
 use crate::config::RetentionPolicy;
 use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
+use crate::intervention::Intervention;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::Runnable;
 use crate::shard::scheduler::store_queue::StoreState;
@@ -338,6 +339,9 @@ impl StreamEntry {
                 }
                 ConsumerEffect::Delete => delete = true,
                 ConsumerEffect::DeliveredLost { last } => self.sync.record_lost_delivery(last),
+                ConsumerEffect::OutOfMemory(subject) => {
+                    cx.out.intervene(account, Intervention::WorkingMemory, &subject)
+                }
                 ConsumerEffect::Warn(text) => cx.out.log(Level::Warn, &text),
                 ConsumerEffect::Error(text) => cx.out.log(Level::Error, &text),
             }

@@ -13,6 +13,7 @@ use crate::api::level;
 use crate::config::StorageType;
 use crate::disk::DiskJob;
 use crate::headers;
+use crate::intervention::Intervention;
 use crate::schedules::next_firing;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -20,7 +21,7 @@ use crate::store::{DiscardNewCheck, NewMessage, Store};
 use crate::stream::Stream;
 use crate::stream::apply::StorePosition;
 use crate::stream::check::{Proposal, Refusal, without_request_info};
-use crate::stream::context::{BatchPermit, MIN_STAGED_BYTES, MemoryStaging, StagingArea};
+use crate::stream::context::{BatchPermit, MemoryStaging, StagingArea};
 use crate::stream::message::{Inbound, Outbound, Published};
 use crate::stream::publish_headers::{PublishHeaders, given, number};
 use crate::stream::sourcing::names::short_hash_of_bytes;
@@ -30,13 +31,10 @@ use crate::util::clock::ClockStep;
 use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
+use crate::working_memory::Use;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use std::sync::Arc;
-
-/// The most that the open batches of an account hold, even if it may store more: those of
-/// replicated streams are in memory. The largest batch that the default limits allow fits.
-const MAX_STAGED_BYTES: u64 = 1 << 30;
 
 /// Ends a batch without a message of its own.
 const END_OF_BATCH: &[u8] = b"eob";
@@ -390,10 +388,8 @@ impl Stream {
         }
 
         batch.charge.set_rounded(batch.store.fast_state().bytes);
-        let storage = self.config.storage;
-        let used = self.context.overhead.staged(storage).total();
-        if used > MAX_STAGED_BYTES || !self.context.allows_overhead(storage, used, MIN_STAGED_BYTES)
-        {
+        if !self.context.memory.admits(Use::Batches, &batch.charge) {
+            self.intervene(Intervention::WorkingMemory, message.subject.clone());
             self.abandon(id, Abandoned::Large, now);
             let reason = "too many bytes in open atomic batches";
             return Err(ErrorKind::AccountResourcesExceeded.because(reason));
@@ -434,7 +430,7 @@ impl Stream {
         let deadline = now.saturating_add(limits.timeout);
         // Copy the id, so that it does not keep the read buffer alive.
         let id = Bytes::copy_from_slice(id);
-        let charge = self.context.overhead.staged(self.config.storage).charge(0);
+        let charge = self.context.memory.charge(Use::Batches);
         self.atomic.open.insert(id, AtomicBatch { last: 0, deadline, store, charge, _permit });
         self.atomic.deadline = Some(self.atomic.deadline.map_or(deadline, |d| d.min(deadline)));
         Ok(())

@@ -72,7 +72,7 @@ impl Stream {
             rules::check_increment(&fields, &proposal.payload, &self.config, proposal.trusted)?;
         rules::check_expected_stream(&fields, &self.config)?;
         check_ttl(&fields, &self.config)?;
-        self.check_staged_id(staged, &fields, now)?;
+        self.check_staged_id(staged, &fields, &proposal.subject, now)?;
         rules::check_stream_source(&fields, proposal.trusted)?;
 
         if self.config.allow_msg_counter {
@@ -129,13 +129,14 @@ impl Stream {
         &mut self,
         staged: &mut Staged,
         fields: &PublishHeaders<'_>,
+        subject: &Bytes,
         now: Timestamp,
     ) -> Result<(), Refusal> {
         let Some(id) = given(fields.message_id) else { return Ok(()) };
         if staged.message_ids.contains(id) {
             return Err(ErrorKind::AtomicPublishContainsDuplicateMessage.into());
         }
-        self.check_message_id(id, now)?;
+        self.check_message_id(id, subject, now)?;
         staged.message_ids.insert(Bytes::copy_from_slice(id));
         Ok(())
     }

@@ -26,6 +26,7 @@ use crate::store::limits::Limits;
 use crate::store::source_positions::SourcePosition;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
+use crate::working_memory::Use;
 pub use apply::Repairs;
 use apply::{OpenBatch, Truncation};
 use bytes::Bytes;
@@ -274,8 +275,9 @@ impl Stream {
             replica.has_handed_over = false;
             let latest = self.store.fast_state().last_time;
             let limits = Limits::of(self.store.config());
-            let charge = self.context.overhead.proposed(&self.config).charge(0);
-            replica.leader = Some(Box::new(Leader::new(latest, limits, charge)));
+            let charge = self.context.proposed.of_tier(&self.config).charge(0);
+            let memory = self.context.memory.charge(Use::Proposals);
+            replica.leader = Some(Box::new(Leader::new(latest, limits, charge, memory)));
 
             self.take_over_timers();
             self.start_sourcing(now);

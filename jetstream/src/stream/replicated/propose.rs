@@ -8,6 +8,7 @@
 use super::{BatchPosition, Change, ReplicatedMessage, StoreRules, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
+use crate::intervention::Intervention;
 use crate::store::age::Expired;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
@@ -23,6 +24,7 @@ use crate::stream::{Stream, rules};
 use crate::types::StreamSequence;
 use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
+use crate::working_memory::Use;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -84,6 +86,8 @@ pub(super) struct Leader {
     bytes_in_flight: u64,
     /// Shows `bytes_in_flight` to the account's other leaders on this server, which share its limit.
     charge: Charge,
+    /// The messages in flight and in the queue, in the account's working memory.
+    memory: Charge,
     /// The subjects of the first `indexed` proposals in flight. Few checks ask for them, so the
     /// others are added only when one does.
     subjects: HashMap<Bytes, SubjectInFlight, ahash::RandomState>,
@@ -131,8 +135,14 @@ struct SubjectInFlight {
 }
 
 impl Leader {
-    pub(super) fn new(latest: Timestamp, limits: Limits, charge: Charge) -> Leader {
-        Leader { latest, limits, charge, ..Leader::default() }
+    pub(super) fn new(latest: Timestamp, limits: Limits, charge: Charge, memory: Charge) -> Leader {
+        Leader { latest, limits, charge, memory, ..Leader::default() }
+    }
+
+    fn update_charges(&mut self) {
+        self.charge.set_rounded(self.bytes_in_flight);
+        let records = self.in_flight.len() as u64 * OVERHEAD;
+        self.memory.set_rounded(self.bytes_in_flight + records + self.queued_bytes);
     }
 
     /// Forgets the proposals that are applied, which are those before `next`.
@@ -141,7 +151,7 @@ impl Leader {
             && let Some(applied) = self.in_flight.pop_front()
         {
             self.bytes_in_flight = self.bytes_in_flight.saturating_sub(applied.bytes);
-            self.charge.set_rounded(self.bytes_in_flight);
+            self.update_charges();
             self.rollups -= usize::from(applied.rolls_up);
             if !applied.id.is_empty() {
                 self.ids.remove(&applied.id);
@@ -212,13 +222,13 @@ impl Leader {
 
     fn push(&mut self, proposal: InFlight, change: Change) {
         self.bytes_in_flight += proposal.bytes;
-        self.charge.set_rounded(self.bytes_in_flight);
         self.proposed_bytes += proposal.bytes;
         self.rollups += usize::from(proposal.rolls_up);
         if !proposal.id.is_empty() {
             self.ids.insert(proposal.id.clone());
         }
         self.in_flight.push_back(proposal);
+        self.update_charges();
         self.proposals.push(change);
     }
 }
@@ -301,6 +311,13 @@ impl Stream {
             }
             return Published::OutOfSequence;
         };
+
+        // The store asks only once for a marker or a scheduled message.
+        let may_refuse = queued.cause.is_none();
+        if may_refuse && !self.context.memory.admits(Use::Proposals, &leader.memory) {
+            self.intervene(Intervention::WorkingMemory, queued.message.subject.clone());
+            return self.drop_queued(&queued);
+        }
         if leader.queue.is_empty() && !self.must_wait(&queued) {
             return self.take_in_queued(queued, now);
         }
@@ -309,18 +326,23 @@ impl Stream {
         let Some(leader) = self.leader_mut() else { return Published::OutOfSequence };
         let is_full = leader.queue.len() as u64 >= limits.messages
             || leader.queued_bytes.saturating_add(queued.size()) > limits.bytes;
-        // The store asks only once for a marker or a scheduled message.
-        if is_full && queued.cause.is_none() {
-            // A mirror or source notices the gap, and asks its origin again.
-            if queued.link.is_none() {
-                self.dropped(&queued.message.reply);
-            }
-            return Published::Handled;
+        if is_full && may_refuse {
+            return self.drop_queued(&queued);
         }
 
         leader.queued_bytes += queued.size();
         leader.queue.push_back(queued);
+        leader.update_charges();
         Published::Staged
+    }
+
+    /// Drops a message for which the leader has no room. A publisher gets status 429. A mirror or
+    /// source notices the gap, and asks its origin again.
+    fn drop_queued(&mut self, queued: &Queued) -> Published {
+        if queued.link.is_none() {
+            self.dropped(&queued.message.reply);
+        }
+        Published::Handled
     }
 
     fn take_in_queued(&mut self, queued: Queued, now: Timestamp) -> Published {
@@ -356,6 +378,7 @@ impl Stream {
 
             left -= 1;
             leader.queued_bytes -= queued.size();
+            leader.update_charges();
             if leader.queue.is_empty() {
                 // A burst must not hold memory for good.
                 leader.queue.shrink_to(64);

@@ -1,7 +1,8 @@
 use super::*;
 use crate::api::error::ErrorKind;
 use crate::config::{RePublish, SubjectTransformConfig};
-use crate::stream::context::{MIN_MESSAGE_ID_BYTES, Resources};
+use crate::stream::context::Resources;
+use crate::working_memory::{DEFAULT_MIN_BYTES, Use};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -113,23 +114,9 @@ fn repeated_id_is_answered_with_the_first_sequence_until_the_window_closes() {
 /// An account with 20 MB of storage got error 10002 after 164,000 ids.
 #[test]
 fn message_ids_may_exceed_a_small_storage_limit_but_are_bounded() {
-    struct SmallAccount;
-    impl Resources for SmallAccount {
-        fn server_exhausted(&self, _: StorageType) -> bool {
-            false
-        }
-
-        fn account_allows(&self, _: StorageType, _: i64, _: u64) -> Result<(), ApiError> {
-            Ok(())
-        }
-
-        fn account_limit(&self, _: StorageType) -> Option<u64> {
-            Some(20 << 20)
-        }
-    }
-
-    let context = StreamContext { resources: Arc::new(SmallAccount), ..StreamContext::default() };
-    let meter = context.overhead.message_ids(StorageType::Memory).clone();
+    let context = StreamContext::default();
+    let memory = context.memory.clone();
+    memory.set_limit(Some(20 << 20), &(DEFAULT_MIN_BYTES..=u64::MAX));
     let hourly =
         StreamConfig { duplicate_window: 3_600_000_000_000, max_msgs: 1, ..config(&["foo"]) };
     let mut bench = Bench::with(hourly, context);
@@ -138,8 +125,9 @@ fn message_ids_may_exceed_a_small_storage_limit_but_are_bounded() {
     }
 
     // The account's other streams take exactly the rest, so this stream's ids must be counted.
-    assert!(meter.total() > 20 << 20);
-    let _other_streams = meter.charge(MIN_MESSAGE_ID_BYTES + 1 - meter.total());
+    assert!(memory.report().used > 20 << 20);
+    let mut other_streams = memory.charge(Use::MessageIds);
+    other_streams.set(DEFAULT_MIN_BYTES - memory.report().used);
     assert_eq!(bench.code("foo", &[(ID, "new")]), 10002);
     assert_eq!(bench.ack("foo", &[(ID, "0")], ""), r#"{"stream":"S","seq":1,"duplicate": true}"#);
     bench.put("foo");

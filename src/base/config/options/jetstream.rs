@@ -49,6 +49,8 @@ pub struct JetStreamOptions {
     pub max_catchup: i64,
     /// `max_catchup_rate` in bytes a second; zero is no limit. The Go server does not have it.
     pub max_catchup_rate: Option<usize>,
+    /// `max_working_memory`: the limit of each account in bytes. The Go server does not have it.
+    pub max_working_memory: Option<u64>,
     /// `max_buffered_size` in bytes; zero takes the default of 128 MiB.
     pub max_buffered_size: i64,
     /// `max_buffered_msgs`; zero takes the default of 100,000.
@@ -270,6 +272,12 @@ impl Loader<'_> {
                     let rate = usize::try_from(size(&name, value)?);
                     jetstream.max_catchup_rate =
                         Some(rate.map_err(|_| not_absolute(key, value, ""))?);
+                }
+                "max_working_memory" => {
+                    self.extension(key, value);
+                    let bytes = u64::try_from(size(&name, value)?).ok().filter(|bytes| *bytes > 0);
+                    jetstream.max_working_memory =
+                        Some(bytes.ok_or_else(|| not_absolute(key, value, " above 0"))?);
                 }
                 "max_buffered_size" => jetstream.max_buffered_size = size(&name, value)?,
                 "max_buffered_msgs" => jetstream.max_buffered_messages = count(key, value)?,

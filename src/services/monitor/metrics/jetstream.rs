@@ -157,9 +157,19 @@ pub(super) fn all(figures: &mut Scrape, server: &ServerServices, consumers: bool
             let value = number(&account, pointer);
             families.gauge(PREFIX, &format!("account_{figure}"), &shown, value);
         }
+        working_memory(families, &account["working_memory"], &labels);
         for detail in list(&account, "stream_detail") {
             stream(families, detail, &labels, name, &mut consumers_left);
         }
+    }
+}
+
+fn working_memory(families: &mut Families, report: &Value, account: &Labels<'_>) {
+    let limit = number(report, "/limit");
+    families.gauge(PREFIX, "account_working_memory_limit_bytes", &labelled(account), limit);
+    for (name, bytes) in report["uses"].as_object().into_iter().flatten() {
+        let shown = labelled(&sorted(account, &[("use", name.as_str())]));
+        families.gauge(PREFIX, "account_working_memory_bytes", &shown, bytes.clone());
     }
 }
 

@@ -77,6 +77,10 @@ pub fn account(system: &mut Wire, servers: usize, name: &str) -> io::Result<Acco
         }
         // The servers of a cluster tell each other of their usage only every few seconds.
         if servers == 1 {
+            // The Go server has no such meter.
+            if let Some(fields) = usage.as_object_mut() {
+                fields.remove("working_memory");
+            }
             assets.insert("usage".into(), usage);
         }
     }

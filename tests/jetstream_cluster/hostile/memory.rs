@@ -1,0 +1,257 @@
+//! A tenant makes JetStream keep much memory for few stored bytes.
+//!
+//! The oracle has two parts. The account's meter must stop at its limit, and the allocator must have
+//! grown by about what the meter shows, so that no large part of the memory escapes the meter.
+
+use crate::harness::{Client, Cluster, Layout, error_code, eventually};
+use serde_json::{Value, json};
+use support::Server;
+
+const MIB: u64 = 1 << 20;
+const LIMIT: u64 = 32 * MIB;
+/// The part of the limit that pull requests or pending messages may take.
+const READERS_SHARE: u64 = LIMIT / 4;
+/// What the buffers and caches of a server may add, and what a last turn may add to a full meter.
+const SLACK: u64 = 3 * MIB;
+
+const ACCOUNTS: &str = "accounts {
+  SYS { users: [{ user: sys, password: p }] }
+  A { jetstream: { max_mem: 8MB, max_file: 8MB }, users: [{ user: a, password: p }] }
+  V { jetstream: enabled, users: [{ user: v, password: p }] }
+}
+system_account: SYS
+no_auth_user: a";
+
+fn single_server() -> Cluster {
+    let jetstream = format!("max_working_memory: {LIMIT}, shards: 2");
+    let layout = Layout { accounts: ACCOUNTS.to_owned(), jetstream, ..Layout::of(1) };
+    let mut server = Cluster::plan(layout);
+    server.nodes[0].is_clustered = false;
+    server.launch(0);
+    server
+}
+
+fn metered(server: &Server, account: &str, purpose: &str) -> u64 {
+    let jsz = server.monitor(&format!("/jsz?acc={account}"));
+    jsz["account_details"][0]["working_memory"]["uses"][purpose].as_u64().expect("a figure")
+}
+
+fn allocated(server: &Server) -> u64 {
+    server.monitor("/debug/vars")["memstats"]["HeapAlloc"].as_u64().expect("a figure")
+}
+
+/// Checks that a use has stopped at `bound`, and that the meter accounts for the allocator's growth.
+fn assert_bounded(server: &Server, purpose: &str, bound: u64, allocated_before: u64) {
+    server.wait_for_log(r#"(working_memory, account "A""#);
+    let meter = metered(server, "A", purpose);
+    assert!(meter.abs_diff(bound) < SLACK, "{purpose}: the meter shows {meter} bytes");
+    assert_eq!(metered(server, "V", purpose), 0);
+
+    // Only jemalloc reports the bytes in use.
+    if !cfg!(all(feature = "jemalloc", target_os = "linux", target_arch = "x86_64")) {
+        return;
+    }
+    eventually("an allocator that agrees with the meter", || {
+        let grown = allocated(server).saturating_sub(allocated_before);
+        let report = format!("{purpose}: the meter shows {meter} bytes, the allocator {grown}");
+        println!("{report}");
+        (meter / 2..meter / 4 * 5 + SLACK).contains(&grown).then_some(()).ok_or(report)
+    });
+}
+
+/// Ten consumers of an account with 8 MB took 365 MB.
+#[test]
+fn held_messages_stop_at_the_limit_also_after_a_restart() {
+    const MESSAGES: u64 = 30_000;
+    let mut server = single_server();
+    let mut tenant = server.client(0);
+    tenant.create_stream(json!({ "name": "S" }));
+    (1..MESSAGES).for_each(|_| tenant.send("S", "", &[], b""));
+    tenant.publish("S", "");
+    server.restart(0);
+    let before = allocated(&server[0]);
+
+    let pull_all = |tenant: &mut Client| {
+        tenant.subscribe("out");
+        for n in 0..10 {
+            tenant.send(&format!("$JS.API.CONSUMER.MSG.NEXT.S.c{n}"), "out", &[], b"10");
+        }
+    };
+    let mut tenant = server.client(0);
+    for n in 0..10 {
+        let metadata =
+            json!({ "max_ack_pending_per_subject": "1", "max_held_messages": "1000000" });
+        let config = json!({
+            "durable_name": format!("c{n}"), "ack_policy": "explicit", "metadata": metadata,
+            "ack_wait": 3_600_000_000_000_u64,
+        });
+        tenant.create_consumer("S", config);
+    }
+    pull_all(&mut tenant);
+    let delivery = tenant.next_message();
+    assert_bounded(&server[0], "pending", READERS_SHARE, before);
+
+    // A consumer that waits for memory still delivers the messages that it holds.
+    tenant.ack(&delivery);
+    while !tenant.next_message().reply.contains(".1.2.") {}
+
+    server.stop(0);
+    server.restart(0);
+    let mut tenant = server.client(0);
+    pull_all(&mut tenant);
+    assert_bounded(&server[0], "pending", READERS_SHARE, before);
+
+    // The last consumer goes on when the others have freed their memory.
+    for n in 1..10 {
+        tenant.api_ok(&format!("CONSUMER.DELETE.S.c{n}"), Value::Null);
+    }
+    tenant.api_until("CONSUMER.INFO.S.c0", |info| info["num_held"].as_u64() >= Some(MESSAGES - 2));
+}
+
+/// The id of a pin was not counted, and pull requests took 580 MB.
+#[test]
+fn waiting_pulls_stop_at_the_limit() {
+    let server = single_server();
+    let mut tenant = server.client(0);
+    tenant.create_stream(json!({ "name": "S" }));
+    for name in ["a", "b", "quiet"] {
+        let config = json!({
+            "durable_name": name, "ack_policy": "explicit", "max_waiting": 65_536,
+            "priority_policy": "pinned_client", "priority_groups": ["g"],
+        });
+        tenant.create_consumer("S", config);
+    }
+    tenant.subscribe("out");
+    let before = allocated(&server[0]);
+
+    let body = json!({ "batch": 1, "group": "g", "id": "i".repeat(4_000) }).to_string();
+    for _ in 0..100 {
+        for name in ["a", "b"].repeat(20) {
+            tenant.send(
+                &format!("$JS.API.CONSUMER.MSG.NEXT.S.{name}"),
+                "out",
+                &[],
+                body.as_bytes(),
+            );
+        }
+        tenant.api_ok("CONSUMER.INFO.S.quiet", Value::Null);
+    }
+    let refusal = tenant.next_message();
+    assert_eq!(refusal.status(), Some(409));
+    assert!(refusal.header.contains("working memory is full"), "{}", refusal.header);
+    assert_bounded(&server[0], "pulls", READERS_SHARE, before);
+
+    let metrics = server[0].monitor_text("/metrics");
+    let has = |name: &str, label: &str| {
+        let mut lines = metrics.lines().filter(|it| it.starts_with(name) && it.contains(label));
+        lines.any(|line| !line.ends_with(" 0"))
+    };
+    assert!(has("jetstream_account_working_memory_bytes{", r#"use="pulls""#));
+    assert!(has("jetstream_account_working_memory_limit_bytes{", r#"account="A""#));
+    assert!(has("gnatsd_interventions_total{", r#"reason="working_memory""#));
+
+    // The account's other consumers and its publishers are still served.
+    let mut other = server.client(0);
+    other.pull("S", "quiet", json!({ "batch": 1, "group": "g" }));
+    other.publish("S", "job");
+    assert_eq!(other.next_message().text(), "job");
+    other.api_ok("STREAM.DELETE.S", Value::Null);
+    eventually("an empty meter", || match metered(&server[0], "A", "pulls") {
+        0 => Ok(()),
+        bytes => Err(bytes.to_string()),
+    });
+}
+
+#[test]
+fn message_ids_stop_at_the_limit() {
+    let server = single_server();
+    let mut tenant = server.client(0);
+    let window = 3_600_000_000_000_u64;
+    tenant.create_stream(
+        json!({ "name": "S", "storage": "memory", "max_msgs": 1, "duplicate_window": window }),
+    );
+    let before = allocated(&server[0]);
+
+    let mut ids = (0..).map(|n| format!("{n:036}"));
+    let refused = (0..300).find_map(|_| {
+        for id in ids.by_ref().take(1_000) {
+            tenant.send("S", "", &[("Nats-Msg-Id", id.as_str())], b"");
+        }
+        let reply = tenant.ask("S", &[("Nats-Msg-Id", ids.next()?.as_str())], b"").json();
+        (error_code(&reply) != 0).then_some(reply)
+    });
+    assert_eq!(refused.as_ref().map(error_code), Some(10002));
+    assert_bounded(&server[0], "message_ids", LIMIT, before);
+    tenant.publish("S", "no id");
+}
+
+/// Servers passed 700 MB, and did so again after a restart. The account has the default limit, which
+/// is far higher: the consumers must wait for the stream, and no delivery is refused.
+#[test]
+fn consumers_that_deliver_into_a_replicated_stream_wait_for_it_also_after_a_restart() {
+    const MAX_GROWTH: u64 = 200 * MIB;
+    let mut cluster = Cluster::start(3);
+    let mut tenant = cluster.client(0);
+    tenant.create_stream(json!({ "name": "S", "num_replicas": 3 }));
+    tenant.create_stream(json!({ "name": "T", "num_replicas": 3, "max_msgs": 20 }));
+    for _ in 0..20 {
+        tenant.publish("S", &"x".repeat(100_000));
+    }
+    let before = cluster[0].peak_resident_bytes();
+    for name in ["a", "b", "c"] {
+        let config = json!({
+            "durable_name": name, "deliver_subject": "T", "ack_policy": "explicit", "ack_wait": 1,
+        });
+        tenant.create_consumer("S", config);
+    }
+
+    let check = |cluster: &Cluster| {
+        let mut tenant = cluster.client(0);
+        let last = |info: &Value| info["state"]["last_seq"].as_u64();
+        let first = last(&tenant.api_until("STREAM.INFO.T", |info| last(info).is_some()));
+        for step in 1..=10 {
+            let goal = first.map(|first| first + step * 300);
+            tenant.api_until("STREAM.INFO.T", |info| last(info) > goal);
+        }
+        for n in 0..3 {
+            let grown = cluster[n].peak_resident_bytes().saturating_sub(before);
+            println!("server {n} has grown by {} MiB", grown / MIB);
+            assert!(grown < MAX_GROWTH, "server {n} has grown by {grown} bytes");
+            assert_eq!(cluster[n].monitor("/varz")["interventions"]["working_memory"], Value::Null);
+        }
+    };
+    check(&cluster);
+    (0..3).for_each(|n| cluster.kill(n));
+    cluster.start_all();
+    check(&cluster);
+}
+
+/// Each stream could queue 128 MiB for a quorum that does not come.
+#[test]
+fn queued_proposals_stop_at_the_limit() {
+    const SMALL_LIMIT: u64 = 2 * MIB;
+    let jetstream = format!("max_working_memory: {SMALL_LIMIT}");
+    let mut cluster = Cluster::start_with(Layout { jetstream, ..Layout::of(3) });
+    let mut tenant = cluster.client(0);
+    tenant.create_stream(json!({ "name": "S", "num_replicas": 3, "storage": "memory" }));
+    let leader = cluster.stream_leader("S");
+    let mut tenant = cluster.client(leader);
+    tenant.subscribe("out");
+    tenant.publish("S", "first");
+
+    // These messages are too small to need credit.
+    let followers = (0..3).filter(|n| *n != leader);
+    followers.clone().for_each(|n| cluster.pause(n));
+    (0..500).for_each(|_| tenant.send("S", "out", &[], &[b'x'; 8_000]));
+    let refusal = tenant.next_message();
+    let meter = metered(&cluster[leader], "A", "proposals");
+    followers.for_each(|n| cluster.resume(n));
+
+    assert_eq!(refusal.status(), Some(429), "{}", refusal.text());
+    assert!(meter < SMALL_LIMIT + MIB / 8, "{meter} bytes");
+    cluster.wait_for_log(leader, r#"(working_memory, account "A", subject "S")"#);
+    eventually("an empty meter", || match metered(&cluster[leader], "A", "proposals") {
+        0 => Ok(()),
+        bytes => Err(bytes.to_string()),
+    });
+}
