@@ -28,6 +28,7 @@ pub mod api;
 pub mod backup;
 pub mod config;
 pub mod consumer;
+pub mod destination;
 pub mod disk;
 pub mod gojson;
 pub mod guarantees;

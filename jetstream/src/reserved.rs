@@ -5,7 +5,8 @@
 //!
 //! Permissions do not apply to reply subjects and destinations. This server's own receivers refuse
 //! what is sent there ([`crate::admission`]), but an application or a Go server would answer with its
-//! own rights. So neither may be a subject on which a message is a command.
+//! own rights. So neither may be a subject on which a message is a command. [`crate::destination`]
+//! checks destinations.
 //!
 //! `$JSC.` and the rest of `$SYS.` need no rule: servers take commands on them only in the system
 //! account.
@@ -99,17 +100,6 @@ impl Sender {
     }
 }
 
-/// Whether a consumer, a snapshot or a republish must not send to this subject. Mirrors and sources
-/// have deliver subjects below `$JS.`, so only parts of that are reserved.
-pub fn is_reserved_destination(subject: &[u8]) -> bool {
-    if let Some(rest) = subject.strip_prefix(b"$JS.") {
-        return is_command(subject) || rest == b"EVENT" || rest.starts_with(b"EVENT.");
-    }
-    has_routing_prefix(subject)
-        || subject.starts_with(b"_R_.")
-        || subject == AUTH_CALLOUT.as_bytes()
-}
-
 /// Whether JetStream acts on a message with this subject: an API request, a pull request, a direct
 /// get, an acknowledgement, flow control or part of a snapshot transfer. Wildcards are ordinary
 /// tokens here, so `$JS.ACK.>` is a command subject and `$JS.>` is not.
@@ -133,7 +123,7 @@ pub fn is_api(subject: &[u8]) -> bool {
 }
 
 /// Go servers also remove `$GR.`, the older form.
-fn has_routing_prefix(subject: &[u8]) -> bool {
+pub(crate) fn has_routing_prefix(subject: &[u8]) -> bool {
     is_below(subject, b"_GR_.") || is_below(subject, b"$GR.")
 }
 
@@ -145,19 +135,6 @@ fn is_below(subject: &[u8], prefix: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::Sender::*;
-    use super::is_reserved_destination;
-
-    #[test]
-    fn no_destination_is_a_command() {
-        let reserved = "$JS.API $JS.API.INFO $JS.hub.API.$KV.b.k $JS.ACK.x $JS.FC.x $JS.EVENT.x \
-                        $JS.SNAPSHOT.RESTORE.x _R_.x _GR_.x $GR.x $SYS.REQ.USER.AUTH";
-        let free = "a $JS.M.x $JS.S.x $JS.APIx $JS.a.b.API.x $JSC.R.x $KV.b.k $MQTT.sub.x $GR";
-        for (subjects, expected) in [(reserved, true), (free, false)] {
-            for subject in subjects.split(' ') {
-                assert_eq!(is_reserved_destination(subject.as_bytes()), expected, "{subject}");
-            }
-        }
-    }
 
     #[test]
     fn each_internal_subject_has_its_senders() {

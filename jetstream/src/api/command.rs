@@ -19,14 +19,13 @@ use super::{level, shapes};
 use crate::config::StreamConfig;
 use crate::consumer::config::request;
 use crate::consumer::config::validate::is_valid_group;
+use crate::destination::{Destination, Purpose};
 use crate::headers;
-use crate::reserved::is_reserved_destination;
 use crate::spelling::{CONSUMER_KEYS, STREAM_KEYS, mistaken_extension};
 use crate::stream::GetRequest;
 use crate::util::time::DateTime;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use sublist::subject::is_valid_publish_subject;
 
 /// A request that is valid as far as that shows without looking at any stream. Its [`Call`] has
 /// the names.
@@ -278,8 +277,8 @@ fn parse_for_stream(
         StreamCall::Snapshot => {
             let requested = body.required()?.read::<SnapshotRequest>(&shapes::SNAPSHOT_REQUEST);
             Command::Snapshot(requested.and_then(|requested| {
-                let to = requested.deliver_subject.as_bytes();
-                let is_valid = is_valid_publish_subject(to) && !is_reserved_destination(to);
+                let is_valid =
+                    Destination::new(Purpose::Deliveries, &requested.deliver_subject).is_ok();
                 require(is_valid, ErrorKind::SnapshotDeliverSubjectInvalid).map(|()| requested)
             }))
         }

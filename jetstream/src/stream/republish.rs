@@ -5,17 +5,16 @@ use super::check::Proposal;
 use super::message::Outbound;
 use crate::admission::Cause;
 use crate::config::{RePublish, StreamConfig};
+use crate::destination::{Destination, DestinationError, Purpose};
 use crate::headers;
 use crate::intervention::Intervention;
 use crate::quote::quote;
-use crate::reserved::{Sender, is_reserved_destination};
 use crate::store::Stored;
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::types::StreamSequence;
 use bytes::Bytes;
 use std::io::Write;
-use sublist::subject::is_valid_publish_subject;
 use sublist::transform::{SubjectTransform, TransformError};
 
 /// A republish setting, resolved.
@@ -64,20 +63,20 @@ impl Stream {
             }
             other => other.ok()?,
         };
-        if !Sender::Client.may_publish(&destination) || is_reserved_destination(&destination) {
-            self.intervene(Intervention::ReservedSubject, destination.into());
-            return None;
-        }
-        if !is_valid_publish_subject(&destination) {
-            self.warn(format!(
+        let destination = Bytes::from(destination);
+        match Destination::new(Purpose::Republish, &destination) {
+            Ok(_) => return Some(destination),
+            Err(DestinationError::Reserved) => {
+                self.intervene(Intervention::ReservedSubject, destination);
+            }
+            Err(DestinationError::Wildcard | DestinationError::Invalid) => self.warn(format!(
                 "Stream '{} > {}' suppressing republish with invalid subject {}",
                 self.context.account,
                 self.config.name,
                 quote(&String::from_utf8_lossy(&destination))
-            ));
-            return None;
+            )),
         }
-        Some(destination.into())
+        None
     }
 
     /// The message to publish.

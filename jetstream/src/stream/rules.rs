@@ -5,6 +5,7 @@ use super::decimal::Decimal;
 use super::publish_headers::{PublishHeaders, Rollup, expected_sequence, given};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{StorageType, StreamConfig};
+use crate::destination::{Destination, Purpose};
 use crate::headers;
 use crate::quote::quote;
 use crate::schedules::{InvalidSchedule, is_schedule, next_firing};
@@ -183,7 +184,7 @@ fn check_pattern(
     }
 
     let target = fields.schedule_target.unwrap_or_default();
-    if !is_valid_publish_subject(target) || target == subject {
+    if Destination::new(Purpose::OwnStream, target).is_err() || target == subject {
         return Err(ErrorKind::MessageSchedulesTargetInvalid.into());
     }
     let source = given(fields.schedule_source);

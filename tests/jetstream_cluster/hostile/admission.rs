@@ -63,11 +63,12 @@ const CAUSES: [Cause; 5] =
 fn ways(cause: Cause) -> &'static [&'static str] {
     match cause {
         Cause::Publish => &["publish"],
-        Cause::Answer => &["puback", "api", "get", "pull", "status", "backup", "service"],
+        Cause::Answer => &["puback", "api", "info", "get", "pull", "status", "backup", "service"],
         Cause::Delivery => &["push"],
         Cause::Copy => &["republish", "letter"],
         Cause::Event => &["trace"],
-        // No user chooses the subjects of these. The paths cover relayed messages.
+        // A user chooses at most the prefix of a request, which has a test of its own. The paths
+        // cover relayed messages.
         Cause::Request | Cause::Peer | Cause::Relayed => &[],
     }
 }
@@ -148,6 +149,7 @@ impl Attacker {
             "publish" => self.wire.publish(to, "", "", b""),
             "puback" => self.wire.publish(&self.subject, to, "", b""),
             "api" => self.wire.publish("$JS.API.STREAM.INFO.OWN", to, "", b""),
+            "info" => self.wire.publish("$JS.API.INFO", to, "", b""),
             "get" => self.wire.publish("$JS.API.DIRECT.GET.OWN", to, "", br#"{"seq":1}"#),
             "service" => self.wire.publish("$SYS.REQ.USER.INFO", to, "", b""),
             "pull" | "status" => {
@@ -287,6 +289,29 @@ fn nothing_changes_that_a_user_could_not_change_with_its_own_permissions() {
         }
     }
     assert!(findings.is_empty(), "{findings:#?}");
+}
+
+/// A source asked its origin to reset a consumer. Behind this prefix, that empty request was a valid
+/// acknowledgement, because the second form of an ack subject allows further tokens.
+#[test]
+fn the_requests_of_a_source_acknowledge_nothing() {
+    let extra = "feature_flags { js_ack_fc_v2: true }".to_owned();
+    let server = single_leaf("S", Some(""), &accounts(false), extra);
+    let mut victim = server.client_as(0, "v");
+    victim.create_stream(json!({ "name": "JOBS" }));
+    victim.create_consumer("JOBS", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+    victim.publish("JOBS", "job");
+    let ack_subject = victim.fetch("JOBS", "c").reply;
+
+    let mut attacker = server.client_as(0, "v-");
+    for (prefix, code) in [(ack_subject.as_str(), 10052), ("$JS.hub.API", 0)] {
+        let consumer = json!({ "name": "x", "deliver_subject": "in" });
+        let source = json!({ "name": "X", "external": { "api": prefix }, "consumer": consumer });
+        let reply =
+            attacker.api("STREAM.CREATE.OWN", json!({ "name": "OWN", "sources": [source] }));
+        assert_eq!(error_code(&reply), code, "{reply}");
+    }
+    assert_eq!(victim.api_ok("CONSUMER.INFO.JOBS.c", Value::Null)["num_ack_pending"], 1);
 }
 
 /// The consumer of an exported stream published its dead letters into another stream of the exporter.

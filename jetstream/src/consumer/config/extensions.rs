@@ -5,6 +5,7 @@
 
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, StreamConfig};
+use crate::destination::{Destination, Purpose};
 use crate::stream::transform_of;
 use sublist::gsl::SimpleSublist;
 use sublist::subject::{self, Tokenized};
@@ -21,8 +22,6 @@ pub const MAX_HELD_MESSAGES: &str = "max_held_messages";
 const DEFAULT_MAX_HELD: u32 = 65_536;
 /// The highest value of either number.
 const MAX_COUNT: u32 = 1_000_000;
-/// Keeps the control line of a dead letter below the limit of routes and leafnodes.
-const MAX_SUBJECT_LEN: usize = 1024;
 /// About how many bytes the update of a stream reads in search of a cycle: enough for 20,000
 /// ordinary consumers. A cycle harms only its own account, but a long search would hold up others.
 const MAX_SEARCHED_BYTES: usize = 8 << 20;
@@ -32,7 +31,8 @@ const BYTES_OF_A_STEP: usize = 32;
 impl ConsumerConfig {
     /// Where dead letters go, if the consumer has a valid subject for them.
     pub fn dead_letter_subject(&self) -> Option<&str> {
-        self.extension(DEAD_LETTER_SUBJECT).filter(|subject| is_dead_letter_subject(subject))
+        let checked = Destination::new(Purpose::DeadLetters, self.extension(DEAD_LETTER_SUBJECT)?);
+        checked.ok().map(Destination::into_subject)
     }
 
     /// How many messages of one subject may be unacknowledged; `None` for any number.
@@ -61,16 +61,6 @@ fn count(text: &str) -> Option<u32> {
     text.parse().ok().filter(|count| (1..=MAX_COUNT).contains(count))
 }
 
-/// The server publishes dead letters with its own rights, so subjects of APIs (`$…`) are excluded.
-fn is_dead_letter_subject(text: &str) -> bool {
-    text.len() <= MAX_SUBJECT_LEN
-        && !text.starts_with('$')
-        && !text.starts_with("_GR_.")
-        && !text.starts_with("_R_.")
-        && !text.contains(|c: char| c.is_whitespace() || c.is_control())
-        && subject::is_valid_publish_subject(text.as_bytes())
-}
-
 /// Checks the settings in a requested configuration.
 ///
 /// # Errors
@@ -90,7 +80,7 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
     }
 
     let Some(target) = config.metadata.get(DEAD_LETTER_SUBJECT) else { return Ok(()) };
-    if !is_dead_letter_subject(target) {
+    if Destination::new(Purpose::DeadLetters, target).is_err() {
         return refuse(DEAD_LETTER_SUBJECT, "must be a literal subject that is not reserved");
     }
     let published = Tokenized::new(target.as_bytes());

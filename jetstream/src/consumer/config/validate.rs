@@ -5,9 +5,9 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{
     AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, RetentionPolicy, StreamConfig,
 };
+use crate::destination::{Destination, DestinationError, Purpose};
 use crate::duration;
 use crate::overlaps::Subjects;
-use crate::reserved::is_reserved_destination;
 use crate::stream::config::{MAX_COMPARED_SUBJECT_BYTES, is_valid_asset_name};
 use sublist::subject;
 
@@ -170,9 +170,15 @@ fn check_push(
     recovering: bool,
 ) -> Result<(), ApiError> {
     let deliver = config.deliver_subject.as_bytes();
-    refuse_if!(!subject::subject_is_literal(deliver), ConsumerDeliverToWildcards);
-    refuse_if!(!subject::is_valid_subject(deliver), ConsumerInvalidDeliverSubject);
-    refuse_if!(!recovering && is_reserved_destination(deliver), ConsumerInvalidDeliverSubject);
+    match Destination::new(Purpose::Deliveries, deliver) {
+        Ok(_) => {}
+        // A Go server may have stored the consumer. Its deliveries are refused when they are sent.
+        Err(DestinationError::Reserved) if recovering => {}
+        Err(DestinationError::Wildcard) => return Err(ErrorKind::ConsumerDeliverToWildcards.into()),
+        Err(DestinationError::Invalid | DestinationError::Reserved) => {
+            return Err(ErrorKind::ConsumerInvalidDeliverSubject.into());
+        }
+    }
     // Between servers, these share a line with the stored subject and the ack subject.
     let length = deliver.len() + config.deliver_group.len();
     refuse_if!(length > subject::MAX_SUBJECT_BYTES / 2, ConsumerInvalidDeliverSubject);

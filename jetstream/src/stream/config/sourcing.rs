@@ -5,15 +5,14 @@ use crate::api::error::ErrorKind;
 use crate::config::{
     ExternalStream, StreamConfig, StreamConsumerSource, StreamSource, SubjectTransformConfig,
 };
+use crate::destination::{Destination, DestinationError, Purpose};
 use crate::overlaps::{Subjects, have_collision};
 use crate::quote::quote;
 use crate::stream::sourcing::names::{consumer_index_name, index_name};
 use crate::util::work_counter;
 use parser::line::has_no_separator;
 use std::collections::{HashSet, VecDeque};
-use sublist::subject::{
-    MAX_SUBJECT_BYTES, is_valid_publish_subject, is_valid_subject, subject_is_literal,
-};
+use sublist::subject::MAX_SUBJECT_BYTES;
 
 /// The prefix of the API's subjects.
 const API_PREFIX: &str = "$JS.API";
@@ -72,10 +71,8 @@ fn check_request_subject(origin: &StreamSource) -> Checked {
 
 /// Whether a provided consumer cannot be used with this source.
 fn is_unusable(consumer: &StreamConsumerSource, source: &StreamSource) -> bool {
-    let deliver_subject = consumer.deliver_subject.as_bytes();
     !is_valid_asset_name(&consumer.name)
-        || !subject_is_literal(deliver_subject)
-        || !is_valid_subject(deliver_subject)
+        || Destination::new(Purpose::OwnStream, &consumer.deliver_subject).is_err()
         || source.opt_start_seq != 0
         || source.opt_start_time.is_some()
         || !source.filter_subject.is_empty()
@@ -223,7 +220,7 @@ fn check_prefixes(seen: &Seen<'_>) -> Checked {
         if !compared.insert(prefix) {
             continue;
         }
-        if !is_valid_publish_subject(prefix.as_bytes()) {
+        if Destination::new(Purpose::OwnStream, prefix).is_err() {
             return Err(ErrorKind::StreamInvalidExternalDeliverySubj.with(prefix));
         }
 
@@ -241,9 +238,15 @@ fn check_prefixes(seen: &Seen<'_>) -> Checked {
     }
 
     for prefix in &seen.api_prefixes {
-        if !is_valid_publish_subject(prefix.as_bytes()) {
+        if let Err(error) = Destination::new(Purpose::OriginApi, prefix) {
+            let rule = match error {
+                DestinationError::Wildcard | DestinationError::Invalid => {
+                    "must be a valid subject without wildcards"
+                }
+                DestinationError::Reserved => "must not be a reserved subject",
+            };
             return Err(invalid(format_args!(
-                "stream external api prefix {} must be a valid subject without wildcards",
+                "stream external api prefix {} {rule}",
                 quote(prefix)
             )));
         }

@@ -3,7 +3,7 @@
 use super::Notes;
 use super::accounts::{Flow, covers};
 use jetstream::config::{ConsumerConfig, RetentionPolicy, StreamConfig};
-use jetstream::reserved::{Sender, is_reserved_destination};
+use jetstream::destination::Purpose;
 use jetstream::stream::config::{MAX_SUBJECTS, check_lengths};
 use sublist::subject::subjects_overlap;
 
@@ -21,7 +21,12 @@ pub(super) fn check_stream(
         notes.may_break(name, OVER_LIMIT);
     }
     if let Some(republish) = &config.republish {
-        check_destination(name, &republish.destination, notes);
+        check_destination(name, Purpose::Republish, &republish.destination, notes);
+    }
+    let externals =
+        config.mirror.iter().chain(&config.sources).filter_map(|it| it.external.as_ref());
+    for external in externals {
+        check_destination(name, Purpose::OriginApi, &external.api_prefix, notes);
     }
     if config.allow_msg_schedules && config.retention == RetentionPolicy::Interest {
         let text = "an interest stream refuses a schedule whose own subject no consumer takes; add a \
@@ -86,7 +91,7 @@ pub(super) fn check_consumer(
     if !config.is_push() || config.is_internal() {
         return;
     }
-    check_destination(name, &config.deliver_subject, notes);
+    check_destination(name, Purpose::Deliveries, &config.deliver_subject, notes);
     if flows.iter().any(|flow| flow.from == account && covers(&flow.sent, &config.deliver_subject))
     {
         let text = "a receiver in another account gets a delivery without its subject if the receiver \
@@ -96,12 +101,10 @@ pub(super) fn check_consumer(
     }
 }
 
-fn check_destination(name: &str, subject: &str, notes: &mut Notes) {
-    if is_reserved_destination(subject.as_bytes())
-        || !Sender::OnBehalf.may_publish(subject.as_bytes())
-    {
-        let text = "a reserved subject is refused as a deliver subject or republish destination; \
-                    choose an ordinary subject";
+fn check_destination(name: &str, purpose: Purpose, subject: &str, notes: &mut Notes) {
+    if purpose.is_reserved(subject.as_bytes()) {
+        let text = "a reserved subject is refused as a deliver subject or republish destination, \
+                    and as an external API prefix; choose an ordinary subject";
         notes.may_break(name, text);
     }
 }
