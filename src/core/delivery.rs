@@ -631,13 +631,13 @@ impl Fanout {
                         account.results().responses(account, message.routed_by(), client);
                     }
                     if takes(&origin.source(), &target(sub), is_response) {
-                        add_link(&mut links, sub, None);
+                        add_link(&mut links, sub, None, origin);
                     }
                 }
                 Destination::Shadow(shadow) if shadow.link().is_some() => {
                     // What came through a service import is not exported again.
                     if self.hops.is_empty() && takes(&origin.source(), &target(sub), false) {
-                        add_link(&mut links, sub, None);
+                        add_link(&mut links, sub, None, origin);
                     }
                 }
                 Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {
@@ -767,7 +767,7 @@ impl Fanout {
             Served::There(sub) => {
                 // The link is served later; assume that it accepts the message, since it is in the
                 // sublist.
-                add_link(links, sub, Some(group.name()));
+                add_link(links, sub, Some(group.name()), origin);
                 true
             }
         }
@@ -871,8 +871,11 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        if self.tracer.is_some() {
-            return self.serve_client_traced(stager, account, sub, client, origin, message, share);
+        // One branch for both rare cases, so that a plain message is never copied or replaced.
+        if self.tracer.is_some() | origin.shows_forbidden {
+            return self.serve_client_specially::<COUNTS>(
+                stager, account, sub, client, origin, message, share,
+            );
         }
 
         if sub.is_closed() || (!origin.echo && client.cid == origin.id) {
@@ -881,8 +884,6 @@ impl Fanout {
         if self.drop_when_gated && client.egress.is_gated() {
             return false;
         }
-        let concealed = message.concealed_from(Listener::Filter(sub.subject()), account, origin);
-        let message = concealed.as_ref().unwrap_or(message);
         let traits = client.traits();
         if traits.holds_denied()
             && !client.passes_filter(message.shown_as(), sub.queue().unwrap_or_default())
@@ -917,6 +918,29 @@ impl Fanout {
             self.end_subscription(account, sub, client);
         }
         true
+    }
+
+    /// Like `serve_client_as` for a message that is traced or [shows a forbidden
+    /// subject](Origin::shows_forbidden).
+    #[allow(clippy::too_many_arguments)] // Those of the function it stands for.
+    #[cold]
+    fn serve_client_specially<const COUNTS: bool>(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        sub: &Arc<Subscription>,
+        client: &Arc<ClientShared>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        if self.tracer.is_some() {
+            return self.serve_client_traced(stager, account, sub, client, origin, message, share);
+        }
+        let concealed = message.concealed_from(Listener::Filter(sub.subject()), account, origin);
+        let message = concealed.as_ref().unwrap_or(message);
+        let decided = Origin { shows_forbidden: false, ..*origin };
+        self.serve_client_as::<COUNTS>(stager, account, sub, client, &decided, message, share)
     }
 
     /// Like `serve_client` for a traced message: records the outcome, and stages nothing if the

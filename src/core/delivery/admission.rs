@@ -28,26 +28,35 @@ impl Origin<'_> {
     /// has chosen, followed by its marks.
     #[inline]
     pub fn link<'a>(kind: Kind, id: u64, mut queues: &'a [&'a [u8]]) -> Origin<'a> {
+        let unmarked = if kind == Kind::Leaf { Cause::Publish } else { Cause::Relayed };
+        // Most messages name at most one queue group, and so have no mark.
+        if queues.len() < 2 {
+            return Origin { kind, cause: unmarked, queues, ..Origin::client(id, true) };
+        }
+
         let mut take = |mark: [&'static [u8]; 2]| {
-            let unmarked = queues.strip_suffix(&mark);
-            queues = unmarked.unwrap_or(queues);
-            unmarked.is_some()
+            let rest = queues.strip_suffix(&mark);
+            queues = rest.unwrap_or(queues);
+            rest.is_some()
         };
         let shows_forbidden = take(FORBIDDEN_MARK);
         let cause = if take(ANSWER_MARK) {
             Cause::Answer
         } else if take(COPY_MARK) {
             Cause::Copy
-        } else if kind == Kind::Leaf {
-            Cause::Publish
         } else {
-            Cause::Relayed
+            unmarked
         };
         Origin { kind, cause, queues, shows_forbidden, ..Origin::client(id, true) }
     }
 
-    /// Returns `queues` followed by the marks of the message, or `None` if it needs no mark.
+    /// Returns `false` if [`Origin::marked`] would certainly return `None`.
     #[inline]
+    pub(crate) fn may_need_mark(&self) -> bool {
+        self.shows_forbidden || matches!(self.cause, Cause::Answer | Cause::Copy)
+    }
+
+    /// Returns `queues` followed by the marks of the message, or `None` if it needs no mark.
     pub(crate) fn marked<'a>(
         &self,
         message: &Message<'_>,

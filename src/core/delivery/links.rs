@@ -22,8 +22,9 @@ pub(super) struct LinkTarget<'m> {
     link: &'m Arc<Link>,
     /// Set for a leafnode of another account, which imports the message as a stream.
     shadow: Option<&'m Shadow>,
-    /// The subject of a subscription behind the link that matches; a literal subject if there is one.
-    filter: &'m [u8],
+    /// A subscription behind the link that matches. For a message that [shows a forbidden
+    /// subject](Origin::shows_forbidden), it is a literal one if there is one.
+    subscription: Option<&'m Subscription>,
     queues: SmallVec<[&'m [u8]; 2]>,
 }
 
@@ -81,6 +82,7 @@ pub(super) fn add_link<'m>(
     targets: &mut LinkTargets<'m>,
     subscription: &'m Subscription,
     queue: Option<&'m [u8]>,
+    origin: &Origin<'_>,
 ) {
     let Some(link) = subscription.link() else { return };
     let shadow = shadow_of(subscription);
@@ -88,19 +90,24 @@ pub(super) fn add_link<'m>(
     let is_same = |target: &&mut LinkTarget<'m>| {
         Arc::ptr_eq(target.link, link) && import(target.shadow) == import(shadow)
     };
-    let filter = shadow.map_or(subscription, |shadow| &shadow.parent).subject();
     match targets.iter_mut().find(is_same) {
         Some(target) => {
             target.queues.extend(queue);
             // The link gets one copy, and a literal subscription may be waiting for a delivery.
-            if !subject_has_wildcard(filter) {
-                target.filter = filter;
+            if origin.shows_forbidden && !subject_has_wildcard(filter_of(subscription)) {
+                target.subscription = Some(subscription);
             }
         }
         None => {
-            targets.push(LinkTarget { link, shadow, filter, queues: queue.into_iter().collect() })
+            let queues = queue.into_iter().collect();
+            targets.push(LinkTarget { link, shadow, subscription: Some(subscription), queues });
         }
     }
+}
+
+/// The subject to which the other server has subscribed, also if an import has renamed it here.
+fn filter_of(subscription: &Subscription) -> &[u8] {
+    shadow_of(subscription).map_or(subscription, |shadow| &shadow.parent).subject()
 }
 
 /// Adds a connection whose interest may still be on its way, unless it gets the message already.
@@ -117,7 +124,12 @@ pub(super) fn add_expected_link<'m>(
         is_suspect: false,
     };
     if takes(&origin.source(), &to, false) && targets.iter().all(|it| it.link.id != link.id) {
-        targets.push(LinkTarget { link, shadow: None, filter: b"", queues: SmallVec::new() });
+        targets.push(LinkTarget {
+            link,
+            shadow: None,
+            subscription: None,
+            queues: SmallVec::new(),
+        });
     }
 }
 
@@ -153,10 +165,10 @@ impl LinkTarget<'_> {
         origin: &Origin<'_>,
         message: &Message<'a>,
     ) -> Option<Message<'a>> {
-        if self.link.has_extensions {
+        if !origin.shows_forbidden || self.link.has_extensions {
             return None;
         }
-        message.concealed_from(Listener::Filter(self.filter), account, origin)
+        message.concealed_from(Listener::Filter(filter_of(self.subscription?)), account, origin)
     }
 }
 
@@ -191,9 +203,10 @@ impl Fanout {
         let mut any = false;
         for target in &*links {
             any |= match target.shadow {
+                None if origin.shows_forbidden => {
+                    self.forward_concealed(stager, account, origin, message, target, &mut *share)
+                }
                 None => {
-                    let concealed = target.concealed(account, origin, message);
-                    let message = concealed.as_ref().unwrap_or(message);
                     let to = (target.link, target.queues.as_slice());
                     self.forward_to(stager, account, origin, message, to, &mut *share)
                 }
@@ -225,6 +238,22 @@ impl Fanout {
         let Some(bytes) = sent else { return false };
         self.forwarded.count(account, link.kind, bytes);
         true
+    }
+
+    /// Sends a delivery that [shows a forbidden subject](Origin::shows_forbidden).
+    #[cold]
+    fn forward_concealed(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        target: &LinkTarget<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        let concealed = target.concealed(account, origin, message);
+        let message = concealed.as_ref().unwrap_or(message);
+        self.forward_to(stager, account, origin, message, (target.link, &target.queues), share)
     }
 
     /// Sends a message of a stream to a leafnode of the account that imports it, under the subject

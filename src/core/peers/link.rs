@@ -394,8 +394,13 @@ impl Link {
             queues
         };
         // Go servers would ignore the marks.
-        let marked = if self.has_extensions { origin.marked(message, queues) } else { None };
-        let queues = marked.as_deref().unwrap_or(queues);
+        let marked;
+        let queues = if origin.may_need_mark() && self.has_extensions {
+            marked = origin.marked(message, queues);
+            marked.as_deref().unwrap_or(queues)
+        } else {
+            queues
+        };
 
         let leaf = self.kind == Kind::Leaf;
         let line = MessageLine {
