@@ -1,7 +1,7 @@
 //! The operations of a consumer's log.
 //!
-//! [`ConsumerOp::Dropped`] is written as a delivery with number and count 0. The Go server and
-//! version 0.1 ignore that as one below the ack floor; an unknown code would stop them.
+//! [`ConsumerOp::Dropped`] is written as a delivery with number and count 0. The Go server
+//! ignores that as one below the ack floor; an unknown code would stop it.
 //! [`ConsumerOp::Run`] is such a delivery of message 0, followed by its own fields.
 //! Our other additions are written as the end of a pull request that cannot exist: its subject has
 //! spaces.

@@ -20,8 +20,7 @@ const DELETE_RANGE: u8 = 15;
 const BATCHED: u8 = 16;
 const BATCH_COMMIT: u8 = 17;
 
-/// The encoding of [`StreamOp::LossNotice`]: a deletion of sequence 0. It is no [`Marker`], because
-/// earlier versions stop at a marker that they do not know.
+/// The encoding of [`StreamOp::LossNotice`]: a deletion of sequence 0.
 pub(crate) const LOSS_NOTICE: &[u8] =
     b"\x06{\"client\":{},\"seq\":0,\"no_erase\":true,\"loss_notice\":true}\n";
 
@@ -41,7 +40,7 @@ pub enum StreamOp {
     /// Committed entries before this one may be lost on all replicas.
     LossNotice,
     /// Messages have passed `max_age` or their time to live. It is a field in the deletion of
-    /// sequence 0, which earlier versions and the Go server ignore: they go by their own clocks.
+    /// sequence 0, which the Go server ignores: it goes by its own clock.
     Expiry(Expired),
     /// A range of sequences is skipped.
     Gap {

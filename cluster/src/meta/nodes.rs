@@ -20,6 +20,11 @@ const CLOCK_PRECISION: Duration = Duration::from_millis(500);
 /// How long statistics may be on their way. Their server's clock seems behind by that much.
 pub(crate) const MAX_STATSZ_DELAY: Duration = Duration::from_secs(30);
 
+/// The version of the protocol between our servers (docs/internals/peer-protocol.md).
+pub const PROTOCOL: u32 = 1;
+/// The oldest version of the protocol that a peer may speak.
+const OLDEST_PROTOCOL: u32 = 1;
+
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
     const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
@@ -57,6 +62,18 @@ pub struct Usage {
     pub ha_assets: usize,
 }
 
+/// Which program a server runs, as its statistics say.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Implementation {
+    /// No statistics have arrived since this server started.
+    #[default]
+    Unknown,
+    /// The server names no protocol: it is a Go server, or has no clustered JetStream.
+    Go,
+    /// Our server, with its [`PROTOCOL`]. Releases 0.1 and 0.2 count as version 0.
+    Ours(u32),
+}
+
 /// A server.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Node {
@@ -74,8 +91,8 @@ pub struct Node {
     pub jetstream: bool,
     /// The server's statistics say that it cannot follow `cluster_traffic: owner`.
     pub needs_system_account: bool,
-    /// The server's statistics show that it lacks our extensions of RAFT, as a Go server does.
-    pub is_go: bool,
+    /// The program that the server runs.
+    pub implementation: Implementation,
     /// The server's capacity and usage, once it has reported them.
     pub room: Option<(Capacity, Usage)>,
     /// Whether it is online.
@@ -118,6 +135,7 @@ impl Node {
         let Heartbeat { server, statsz } =
             serde_json::from_slice(statistics).map_err(|error| Malformed(error.to_string()))?;
         let running = statsz.jetstream.unwrap_or_default();
+        let protocol = statsz.peer_protocol.or(statsz.raft_extensions.then_some(0));
         Ok(Node {
             // A single leafnode is a cluster of its own.
             cluster: if server.cluster.is_empty() { server.name.clone() } else { server.cluster },
@@ -128,7 +146,7 @@ impl Node {
             tags: server.tags.into_iter().flatten().map(|tag| tag.to_lowercase()).collect(),
             jetstream: server.jetstream || server.flags & RUNS_JETSTREAM != 0,
             needs_system_account: server.flags & FOLLOWS_CLUSTER_TRAFFIC == 0,
-            is_go: !statsz.raft_extensions,
+            implementation: protocol.map_or(Implementation::Go, Implementation::Ours),
             room: running.config.zip(running.stats),
             online: true,
             offline_since: Time::ZERO,
@@ -144,6 +162,17 @@ impl Node {
             unreadable: BTreeMap::new(),
             foreign_at: None,
         })
+    }
+
+    /// Whether the server is known to speak only the Go server's protocol.
+    pub fn is_go(&self) -> bool {
+        self.implementation == Implementation::Go
+    }
+
+    /// Whether the server is a release of ours that is too old to share a cluster with this one.
+    /// Such a server is never online, and its RAFT messages are ignored.
+    pub fn is_refused(&self) -> bool {
+        matches!(self.implementation, Implementation::Ours(version) if version < OLDEST_PROTOCOL)
     }
 
     /// Keeps the `known` clock if these statistics may only be late. The next ones tell that from
@@ -214,6 +243,8 @@ struct Server {
 struct Statistics {
     start: Option<DateTime>,
     jetstream: Option<Running>,
+    peer_protocol: Option<u32>,
+    /// Only releases 0.1 and 0.2 send this field.
     raft_extensions: bool,
 }
 
@@ -260,13 +291,24 @@ impl Nodes {
 
     /// The Go servers that run JetStream.
     pub fn go_servers(&self) -> BTreeSet<PeerId> {
-        self.iter().filter(|(_, node)| node.is_go && node.jetstream).map(|(peer, _)| peer).collect()
+        let found = self.iter().filter(|(_, node)| node.is_go() && node.jetstream);
+        found.map(|(peer, _)| peer).collect()
+    }
+
+    /// The servers that are [refused](Node::is_refused).
+    pub(crate) fn refused_servers(&self) -> BTreeSet<PeerId> {
+        self.iter().filter(|(_, node)| node.is_refused()).map(|(peer, _)| peer).collect()
+    }
+
+    /// Whether a server is known to speak only the Go server's protocol.
+    pub(crate) fn is_go(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(Node::is_go)
     }
 
     /// Whether a Go server with JetStream is online under this id. Missing interest in our own
     /// subjects does not show that: a server that has died is online until the next check.
     pub(crate) fn is_online_go_server(&self, peer: PeerId) -> bool {
-        self.get(peer).is_some_and(|node| node.online && node.is_go && node.jetstream)
+        self.get(peer).is_some_and(|node| node.online && node.is_go() && node.jetstream)
     }
 
     /// How far the clocks of the servers with JetStream may be apart; zero if they seem in step.
@@ -425,6 +467,7 @@ impl Nodes {
                 return false;
             }
         }
+        node.online &= !node.is_refused();
         self.nodes.insert(peer, node);
         true
     }
@@ -468,6 +511,7 @@ impl Nodes {
         }
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
             let is_online = !node.has_left
+                && !node.is_refused()
                 && now.saturating_sub(node.seen) < SILENT
                 && is_reachable(*peer, node);
             if node.online && !is_online {

@@ -282,7 +282,7 @@ impl ClusterContext<'_> {
         if self.shards.reported_nodes != *self.nodes {
             self.shards.reported_nodes.clone_from(self.nodes);
             let nodes = self.nodes.clone();
-            self.groups.set_go_servers(nodes.go_servers());
+            self.groups.follow_servers(&nodes);
             self.shards.command_all(move |_, cx| cx.take_nodes(nodes));
         }
 
@@ -342,7 +342,7 @@ impl ClusterContext<'_> {
         if needing_system_account(&nodes) != needing_system_account(self.nodes) {
             self.work.review_traffic_accounts();
         }
-        self.groups.set_go_servers(nodes.go_servers());
+        self.groups.follow_servers(&nodes);
         *self.nodes = nodes;
     }
 

@@ -3,7 +3,7 @@
 use super::replica::disk_reserve::DiskReserve;
 use super::{Compaction, MetaCompaction, Scrub};
 use crate::meta::assignment::Requester;
-use crate::meta::nodes::Node;
+use crate::meta::nodes::{Implementation, Node, PROTOCOL};
 use crate::meta::placement::Rules;
 use crate::raft::Parameters;
 use crate::raft::types::PeerState;
@@ -72,6 +72,7 @@ impl Settings {
             cluster: self.cluster.clone(),
             tags: self.tags.iter().map(|tag| tag.to_lowercase()).collect(),
             jetstream: true,
+            implementation: Implementation::Ours(PROTOCOL),
             domain: self.domain.clone(),
             online: true,
             ..Node::default()

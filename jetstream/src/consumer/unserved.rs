@@ -159,7 +159,7 @@ impl Unserved {
     }
 
     /// Tells a consumer's leader of a lost pull request, which it ends unless the client has pulled
-    /// again. A Go server and version 0.1 would take it for a new request.
+    /// again. A Go server would take it for a new request.
     pub fn lost_pull(stream: &str, consumer: &str, reply: Bytes, wanted: Wanted) -> Unserved {
         let mut header = Vec::new();
         headers::append(&mut header, LOST_PULL, "1");

@@ -4,8 +4,7 @@
 //! alone could remove what the others keep. Instead the leader's store proposes how far messages have
 //! expired, and all replicas remove them when that entry is committed.
 //!
-//! Invariant: a store that follows a log removes on its own only what it has proposed at least
-//! [`MAX_OVERDUE`] ago, under the age that it still has.
+//! Invariant: a store that follows a log applies this rule on its own only under a Go leader.
 
 use crate::store::StoreEffect;
 use crate::store::timewheel::TimeWheel;
@@ -63,8 +62,7 @@ pub enum AgeRule {
     /// its knowledge.
     #[default]
     Keep,
-    /// The store reports old messages with [`StoreEffect::ProposeExpiry`]. A leader of an earlier
-    /// version proposes nothing, so the store removes those that are long overdue.
+    /// The store is the leader's, and reports old messages with [`StoreEffect::ProposeExpiry`].
     Propose,
     /// The store removes old messages: the stream is unreplicated, or a Go server leads it.
     Remove,
@@ -87,12 +85,10 @@ pub(crate) struct AgeExpiry {
     proposed_through: u64,
     /// The value of `proposed_through` before the current pass.
     reported_through: u64,
-    /// The first message that the current pass has left.
-    first_left: Option<u64>,
-    /// The oldest proposal that may be outstanding: its last sequence and its time.
-    oldest: Option<(u64, Timestamp)>,
-    /// The cutoff of the oldest pass whose proposals for times to live may be outstanding.
-    oldest_cutoff: Option<Timestamp>,
+    /// The current pass has left a message.
+    has_left_message: bool,
+    /// See [`AgeExpiry::waits_since`].
+    waits_since: Option<Timestamp>,
     /// See [`AgeExpiry::alignment_due`].
     has_aligned: bool,
 }
@@ -103,9 +99,8 @@ impl AgeExpiry {
             rule,
             proposed_through: 0,
             reported_through: 0,
-            first_left: None,
-            oldest: None,
-            oldest_cutoff: None,
+            has_left_message: false,
+            waits_since: None,
             has_aligned: false,
         }
     }
@@ -118,7 +113,6 @@ impl AgeExpiry {
     pub(crate) fn set_rule(&mut self, rule: AgeRule) -> Option<Timestamp> {
         let before = std::mem::replace(&mut self.rule, rule);
         if rule != before {
-            self.oldest_cutoff = None;
             self.has_aligned = false;
         }
         self.waits_since().filter(|_| rule != before && rule != AgeRule::Keep)
@@ -126,7 +120,7 @@ impl AgeExpiry {
 
     /// Since when messages that the last pass has left may be waiting.
     pub(crate) fn waits_since(&self) -> Option<Timestamp> {
-        self.oldest.map(|(_, since)| since)
+        self.waits_since
     }
 
     /// Forgets the proposals, after a change of the age, the leader or the sequences.
@@ -135,20 +129,16 @@ impl AgeExpiry {
     }
 
     /// Decides about a message that is too old. A pass asks in the order of the sequences.
-    pub(crate) fn decide(&mut self, sequence: u64, now: Timestamp) -> Aged {
-        let is_overdue = |(through, since): (u64, Timestamp)| {
-            sequence <= through && now.saturating_since(since) >= MAX_OVERDUE
-        };
+    pub(crate) fn decide(&mut self, sequence: u64) -> Aged {
         match self.rule {
             AgeRule::Remove => Aged::Remove,
-            AgeRule::Propose if self.oldest.is_some_and(is_overdue) => Aged::Remove,
             AgeRule::Propose => {
-                self.first_left.get_or_insert(sequence);
+                self.has_left_message = true;
                 self.proposed_through = self.proposed_through.max(sequence);
                 Aged::SkipThrough(self.proposed_through)
             }
             AgeRule::Keep => {
-                self.first_left.get_or_insert(sequence);
+                self.has_left_message = true;
                 Aged::Stop
             }
         }
@@ -156,12 +146,10 @@ impl AgeExpiry {
 
     /// Ends a pass, which `is_complete` unless its budget ran out. Returns its proposal.
     pub(crate) fn end_pass(&mut self, is_complete: bool, now: Timestamp) -> Option<StoreEffect> {
-        match self.first_left.take() {
-            Some(first) if self.oldest.is_none_or(|(through, _)| through < first) => {
-                self.oldest = Some((self.proposed_through, now));
-            }
-            None if is_complete => self.oldest = None,
-            _ => {}
+        if std::mem::take(&mut self.has_left_message) {
+            self.waits_since.get_or_insert(now);
+        } else if is_complete {
+            self.waits_since = None;
         }
 
         let last = self.proposed_through;
@@ -170,7 +158,7 @@ impl AgeExpiry {
     }
 
     /// A past time if a new leader has yet to propose the times to live that it has ended already.
-    /// It did that on its own under a Go server or version 0.1, and its followers may not have.
+    /// It did that on its own under a Go server, and its followers may not have.
     pub(crate) fn alignment_due(&self) -> Option<Timestamp> {
         (self.rule == AgeRule::Propose && !self.has_aligned).then_some(Timestamp::from_nanos(0))
     }
@@ -193,11 +181,7 @@ impl AgeExpiry {
                 for until in self.propose_ttls(wheel, cutoff, now) {
                     effects.push_back(StoreEffect::ProposeExpiry(Expired::by_ttl(last, until)));
                 }
-                let overdue = self
-                    .oldest_cutoff
-                    .filter(|oldest| cutoff.saturating_since(*oldest) >= MAX_OVERDUE);
-                let overdue = overdue.into_iter().flat_map(|until| wheel.expired(until));
-                overdue.chain(wheel.expired_after(cutoff, now)).collect()
+                wheel.expired_after(cutoff, now).collect()
             }
         };
         due.sort_unstable();
@@ -213,25 +197,19 @@ impl AgeExpiry {
     ) -> Vec<Timestamp> {
         let next = wheel.next_expiry();
         let has_aligned = std::mem::replace(&mut self.has_aligned, true);
-        let Some(first) = next.filter(|next| *next <= cutoff) else {
-            self.oldest_cutoff = None;
+        if next.is_none_or(|next| cutoff < next) {
             let ended =
                 next.map_or(now, |next| now.min(next.saturating_sub(Duration::from_nanos(1))));
             return if has_aligned { Vec::new() } else { vec![ended] };
-        };
-
-        if self.oldest_cutoff.is_none_or(|oldest| oldest < first) {
-            self.oldest_cutoff = Some(cutoff);
         }
+
         let ends = wheel.expired(cutoff).skip(TTLS_PER_PROPOSAL - 1).step_by(TTLS_PER_PROPOSAL);
         ends.map(|(_, expiry)| expiry).chain([cutoff]).take(MAX_TTL_PROPOSALS).collect()
     }
 
-    /// Shifts the time of the oldest proposal after a step of the wall clock.
+    /// Shifts [`AgeExpiry::waits_since`] after a step of the wall clock.
     pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        // A shifted cutoff would cover messages that were never proposed.
-        self.oldest_cutoff = None;
-        if let Some((_, since)) = &mut self.oldest {
+        if let Some(since) = &mut self.waits_since {
             let mut nanos = since.nanos();
             step.shift_nanos([&mut nanos]);
             *since = Timestamp::from_nanos(nanos);
@@ -244,26 +222,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_proposed_once_and_removed_only_long_after_that() {
+    fn a_message_is_proposed_once_and_left_to_the_log() {
         let at = Timestamp::from_seconds;
         let mut age = AgeExpiry::new(AgeRule::Keep);
-        assert_eq!(age.decide(1, at(1)), Aged::Stop);
+        assert_eq!(age.decide(1), Aged::Stop);
         assert_eq!(age.end_pass(true, at(1)), None);
 
         assert_eq!(age.set_rule(AgeRule::Propose), Some(at(1)));
-        assert_eq!(age.decide(1, at(100)), Aged::SkipThrough(1));
-        assert_eq!(age.decide(2, at(100)), Aged::SkipThrough(2));
+        assert_eq!(age.decide(1), Aged::SkipThrough(1));
+        assert_eq!(age.decide(2), Aged::SkipThrough(2));
         assert_eq!(
             age.end_pass(true, at(100)),
             Some(StoreEffect::ProposeExpiry(Expired::by_age(2)))
         );
-        assert_eq!(age.decide(1, at(109)), Aged::SkipThrough(2));
+        assert_eq!(age.decide(1), Aged::SkipThrough(2));
         assert_eq!(age.end_pass(true, at(109)), None);
 
-        assert_eq!(age.decide(2, at(110)), Aged::Remove);
-        assert_eq!(age.decide(3, at(110)), Aged::SkipThrough(3));
+        assert_eq!(age.decide(3), Aged::SkipThrough(3));
         age.set_rule(AgeRule::Keep);
-        assert_eq!(age.decide(1, at(200)), Aged::Stop);
+        assert_eq!(age.decide(1), Aged::Stop);
     }
 
     /// What a pass at `second` proposes, and the sequences that it removes.
@@ -291,7 +268,7 @@ mod tests {
             (AgeRule::Propose, 1, vec![until(1)], vec![]),
             (AgeRule::Propose, 2, vec![], vec![]),
             (AgeRule::Propose, 100, vec![until(100)], vec![]),
-            (AgeRule::Propose, 110, vec![until(110)], vec![2]),
+            (AgeRule::Propose, 110, vec![until(110)], vec![]),
             (AgeRule::Keep, 200, vec![], vec![]),
             (AgeRule::Propose, 300, vec![until(300)], vec![]),
             (AgeRule::Remove, 301, vec![], vec![1, 2]),

@@ -68,7 +68,7 @@ pub(crate) fn max_age_marker(ttl_nanos: i64) -> Vec<u8> {
 }
 
 /// How long a replica waits for its log to remove an expired message. This covers
-/// the difference of the clocks; the limit is for a leader that is absent, overrun or too old.
+/// the difference of the clocks; the limit is for a leader that is absent or overrun.
 pub(crate) const MAX_OVERDUE: std::time::Duration = std::time::Duration::from_secs(10);
 
 #[cfg(test)]

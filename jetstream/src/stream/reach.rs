@@ -76,7 +76,7 @@ pub(super) fn check_reach(
     }
     let Some(info) = fields.request_info else { return Ok(()) };
     let Some(reach) = Reach::of_fields(fields) else { return Ok(()) };
-    // A Go server or version 0.1 lists no imports.
+    // A Go server lists no imports.
     let Ok(info) = serde_json::from_slice::<RequestInfo>(info) else { return Ok(()) };
 
     let imports = reach.select(info.imports.iter().map(String::as_bytes));

@@ -2,7 +2,7 @@
 //!
 //! A client holds the id of a QoS 2 message until its PUBREL, also over connections, and discards
 //! any PUBLISH with that id meanwhile [MQTT-4.3.3-2]. So the ids are stored beside the session's
-//! record, where neither the Go server nor version 0.1.0 looks.
+//! record, where the Go server does not look.
 //!
 //! Invariant: the stored ids include all that the client holds. An id is stored before its PUBLISH
 //! is sent, and left out only after its PUBCOMP.

@@ -60,9 +60,9 @@ struct Statsz {
     #[serde(skip_serializing_if = "Option::is_none")]
     jetstream: Option<JetStream>,
     gomaxprocs: usize,
-    /// Tells the other JetStream servers that this is no Go server.
-    #[serde(skip_serializing_if = "is_default")]
-    raft_extensions: bool,
+    /// Tells the other JetStream servers that this is no Go server, and which protocol it speaks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peer_protocol: Option<u32>,
 }
 
 /// A route.
@@ -170,7 +170,8 @@ impl StatszMessage {
             active_servers: 1 + server.system().map_or(0, |system| system.others()),
             jetstream: jetstream.map(|_| JetStream::of(server).for_statsz()),
             gomaxprocs: server.connections().reactors.count(),
-            raft_extensions: options.jetstream.enabled && is_clustered(&options),
+            peer_protocol: (options.jetstream.enabled && is_clustered(&options))
+                .then_some(cluster::meta::nodes::PROTOCOL),
         };
         StatszMessage { server: stamp, statsz }
     }

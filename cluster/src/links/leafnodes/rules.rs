@@ -113,7 +113,7 @@ pub fn is_mqtt(subject: &[u8]) -> bool {
 }
 
 /// Whether this is the subject of a JetStream acknowledgement, or of a response to another account.
-/// They need permission like any other, but version 0.1 sends them whatever its allow lists say.
+/// They need permission like any other, but a peer that sends one need not be misconfigured.
 #[must_use]
 pub fn is_ack_or_response(subject: &[u8]) -> bool {
     let subject = without_route(subject);

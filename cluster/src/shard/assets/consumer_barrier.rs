@@ -180,8 +180,9 @@ impl Waiting {
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let Some(mut peers) = self.required_peers(replicas, cx) else { return true };
-        let is_go = |peer| cx.nodes.get(peer).is_some_and(|node| node.is_go);
-        peers.retain(|peer| *peer != cx.own && !is_go(*peer) && !self.confirmed.contains(peer));
+        peers.retain(|peer| {
+            *peer != cx.own && !cx.nodes.is_go(*peer) && !self.confirmed.contains(peer)
+        });
         if peers.is_empty() {
             return false;
         }

@@ -445,7 +445,7 @@ pub(crate) fn requested_successor(
 /// Whether the group is a consumer's and the peer a Go server. When such a leader steps down or
 /// stops in its turn, workers can wait for missed heartbeats.
 fn strands_workers(peer: PeerId, id: GroupId, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
-    cx.nodes.get(peer).is_some_and(|node| node.is_go) && assets.replicas().consumer(id).is_some()
+    cx.nodes.is_go(peer) && assets.replicas().consumer(id).is_some()
 }
 
 /// Whether a peer may be unable to serve as a group's leader, even if its log is current.

@@ -8,7 +8,6 @@
 //! Invariant: each migrating group is in the schedule once, at the earliest time that was asked
 //! for.
 
-use super::parked_pulls;
 use super::registry::{Registry, Replicated};
 use super::scale_down_marker::ScaleDownMarker;
 use super::verification::Verification;
@@ -348,7 +347,7 @@ impl Migrations {
 
         let step = convergence::next(&view);
         let is_only_copy = asset.consumer.is_none() && group.peers == [cx.own];
-        if is_only_copy && !is_verified && assigns_legacy_peer(&step, cx) {
+        if is_only_copy && !is_verified && assigns_go_server(&step, cx) {
             return MigrationAction::Verify;
         }
         step
@@ -553,18 +552,13 @@ impl Migrations {
     }
 }
 
-/// Whether a step assigns a Go server or version 0.1. Neither tells a damaged replica what it has
+/// Whether a step assigns a Go server. Such a server does not tell a damaged replica what it has
 /// yet to fetch, so damage that only the copy finds would leave both waiting for each other.
-fn assigns_legacy_peer(step: &MigrationAction, cx: &ClusterContext<'_>) -> bool {
+fn assigns_go_server(step: &MigrationAction, cx: &ClusterContext<'_>) -> bool {
     let MigrationAction::Ask(Reconcile { meta_peers: Some(peers), .. }) = step else {
         return false;
     };
-    let system = &cx.settings.system_account;
-    peers.iter().any(|peer| {
-        *peer != cx.own
-            && cx.nodes.is_online(*peer)
-            && !cx.out.reaches(system, parked_pulls::subject(*peer).as_bytes())
-    })
+    peers.iter().any(|peer| *peer != cx.own && cx.nodes.is_online_go_server(*peer))
 }
 
 /// Whether a peer's reply shows that it has the messages of the leader's snapshot. The leader's log

@@ -38,7 +38,7 @@ pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
 }
 
-/// Whether a server is reachable, and holds and parks pull requests. Version 0.1 does neither.
+/// Whether a server is reachable, and holds and parks pull requests.
 pub(crate) fn keeps_pulls(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
     cx.out.has_literal_interest(&cx.settings.system_account, subject(peer).as_bytes())
 }
@@ -357,17 +357,6 @@ mod tests {
             let left = format!("Nats-Pending-Messages: {}", 5 - delivered);
             assert!(ended.first().is_none_or(|it| text(&it.header).contains(&left)));
         }
-    }
-
-    #[test]
-    fn beside_version_0_1_a_pull_with_heartbeats_is_ended_at_a_step_down() {
-        let mut cluster = TestCluster::with_stream(json!({}));
-        cluster.add_consumer(json!({}));
-        cluster.hand_over("S.c", 0);
-        let inbox = pull(&mut cluster, 0);
-        let old = subject(crate::meta::nodes::peer_id("s2"));
-        cluster.without_subscriptions(&old, |cluster| cluster.step_down("S.c"));
-        assert_eq!(statuses(&mut cluster, inbox), ENDED);
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Reads a replica from its disk before it becomes the only copy of its stream, and before the
-//! only copy gets a peer that is a Go server or version 0.1.
+//! only copy gets a peer that is a Go server.
 //!
 //! The store keeps what the reads find. So the replica repairs damage, or hands over for a block
 //! that it cannot read, as it would for any reader, while its peers still have their copies.

@@ -150,7 +150,7 @@ impl Watcher {
         }
 
         // A new Go leader drops proposals until its first commit, which also settles earlier requests.
-        let is_go = leader.and_then(|it| cx.nodes.get(it)).is_some_and(|it| it.is_go);
+        let is_go = leader.and_then(|it| cx.nodes.get(it)).is_some_and(|it| it.is_go());
         let is_ready = leader.is_some() && (!is_go || cx.shards.view().is_current);
         let is_due = is_ready && self.request_due <= cx.time;
         let position =

@@ -18,6 +18,7 @@ use super::is_over_after;
 use super::meta::foreign_cluster::ClusterId;
 use super::write_budget::{Reservation, Ticket, WriteBudget};
 use crate::entries::stream::unpacked_len;
+use crate::meta::nodes::Nodes;
 use crate::raft::storage::{GroupLog, LogJob, LogOptions};
 use crate::raft::types::{
     Entry, EntryKind, ExtensionKind, Found, Index, LogEvent, LogRead, LogReadOutcome, LogWrite,
@@ -190,6 +191,8 @@ pub(crate) struct Groups {
     leaderless: Vec<GroupId>,
     /// The Go servers.
     go_servers: BTreeSet<PeerId>,
+    /// The servers whose messages are ignored.
+    refused_servers: BTreeSet<PeerId>,
     cluster_id: Option<ClusterId>,
 }
 
@@ -426,8 +429,10 @@ impl Groups {
         self.due.iter().map(|(_, id)| *id)
     }
 
-    /// Sets which servers are Go servers. Their groups use no extensions from now on.
-    pub(crate) fn set_go_servers(&mut self, go_servers: BTreeSet<PeerId>) {
+    /// Follows a change of the known servers. Groups with a Go server use no extensions from now on.
+    pub(crate) fn follow_servers(&mut self, nodes: &Nodes) {
+        self.refused_servers = nodes.refused_servers();
+        let go_servers = nodes.go_servers();
         if !go_servers.is_subset(&self.go_servers) {
             self.partners.suspect_all();
         }
@@ -758,6 +763,9 @@ impl Groups {
             }
         };
 
+        if message.sender().is_some_and(|sender| self.refused_servers.contains(&sender)) {
+            return;
+        }
         if let Incoming::Extension { message, shard, .. } = &mut message
             && matches!(message.kind, ExtensionKind::Quiesce | ExtensionKind::Quiesced)
         {

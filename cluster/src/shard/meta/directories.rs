@@ -8,7 +8,7 @@
 //! The same notices give the meta group its [`ClusterId`], which its log cannot hold while Go servers
 //! must read that. Followers take the id of their leader. A leader without one waits until every
 //! member has told it, in its term, which id it has, and makes a new one only if none has any. So a
-//! group never has two, and makes none while a member is down, a Go server or of version 0.1.
+//! group never has two, and makes none while a member is down or a Go server.
 //!
 //! Invariant: a server is refused only while it starts, and replaces a directory only after that. A
 //! second server of its name has given up by then.
@@ -248,7 +248,7 @@ mod tests {
         running.map(|server| cluster.meta_of(server).groups.cluster_id()).collect()
     }
 
-    /// Version 0.1 drops the id from the record, and a Go server that refills a disk writes none.
+    /// A Go server that refills a disk writes no record.
     #[test]
     fn a_group_makes_no_second_cluster_id_while_the_member_with_the_first_is_down() {
         let mut cluster = TestCluster::new(3);

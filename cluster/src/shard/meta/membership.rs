@@ -192,7 +192,11 @@ impl Servers {
         let before = cx.nodes.get(peer).map(|known| known.server_id.clone());
         let has_jetstream = node.jetstream;
         let has_started = before.as_ref() != Some(&node.server_id);
-        if !cx.nodes.update(node) || !has_jetstream {
+        let is_refused = node.is_refused();
+        if is_refused && has_started && node.domain == *domain {
+            cx.out.log(Level::Error, &format!("JetStream cluster {}", refusal(&node.name)));
+        }
+        if !cx.nodes.update(node) || !has_jetstream || is_refused {
             return None;
         }
 
@@ -284,6 +288,14 @@ impl Servers {
     }
 }
 
+/// Why the servers with these names are [refused](Node::is_refused), and what an operator can do.
+fn refusal(names: &str) -> String {
+    format!(
+        "refuses {names}: release 0.1 or 0.2 cannot share a cluster with this server. Stop all \
+         servers, and start them with the same release (docs/upgrades.md)"
+    )
+}
+
 /// Tells all servers, this one too, that a server is impaired.
 pub(crate) fn report_impaired(peer: PeerId, cx: &mut ClusterContext<'_>) {
     cx.nodes.mark_impaired(peer, cx.time);
@@ -292,7 +304,7 @@ pub(crate) fn report_impaired(peer: PeerId, cx: &mut ClusterContext<'_>) {
 
 /// Whether a server is down or out of reach. One of ours in lame duck mode is neither.
 pub(crate) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
-    let is_running_go = cx.nodes.get(peer).is_some_and(|node| node.is_go && node.online);
+    let is_running_go = cx.nodes.get(peer).is_some_and(|node| node.is_go() && node.online);
     peer != cx.own && !is_running_go && !cx.has_extensions(peer)
 }
 
@@ -387,6 +399,10 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
     let Some(raft) = raft else {
         return "its log is not open".to_owned();
     };
+    let refused = Vec::from_iter(nodes.refused_servers());
+    if !refused.is_empty() {
+        return format!("this server {}", refusal(&nodes.names(&refused)));
+    }
     if is_observer {
         return "this server waits for the leader behind its leafnode connection; \
                 set `extension_hint: no_extend` if it is to have its own"
@@ -427,8 +443,10 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
 
 #[cfg(test)]
 mod tests {
+    use crate::meta::nodes::PROTOCOL;
+    use crate::shard::Settings;
     use crate::shard::tests::operator::assert_has;
-    use crate::shard::tests::test_cluster::TestCluster;
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
 
     use serde_json::json;
 
@@ -477,6 +495,38 @@ mod tests {
         let problem = cluster.health_problem(0).expect("no leader");
         let end = "2 of 3 servers here, 2 needed; without JetStream or in another meta group: s2";
         assert!(problem.ends_with(end), "{problem}");
+    }
+
+    #[test]
+    fn servers_of_release_0_2_are_refused_until_they_are_upgraded() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..3);
+        cluster.stop(0);
+        [1, 2].into_iter().for_each(|server| cluster.profiles[server].protocol = None);
+        cluster.start(0);
+        cluster.seconds(20);
+        let problem = cluster.health_problem(0).expect("no leader");
+        assert!(problem.contains("s1") && problem.contains("release 0.1 or 0.2"), "{problem}");
+        assert!(cluster.log().contains("[0] JetStream cluster refuses s2: release 0.1 or 0.2"));
+
+        for server in [1, 2] {
+            cluster.stop(server);
+            cluster.profiles[server] = Profile { id_suffix: "b", ..Profile::default() };
+            cluster.start(server);
+        }
+        cluster.converge();
+        assert_eq!((cluster.health_problem(0), cluster.content("S").len()), (None, 3));
+    }
+
+    #[test]
+    fn a_server_with_a_later_protocol_is_a_peer() {
+        let mut profiles = vec![Profile::default(); 3];
+        profiles[2].protocol = Some(PROTOCOL + 1);
+        let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
+        cluster.add_stream(json!({}));
+        cluster.make_leader("S", 2);
+        cluster.fill(0..3);
+        assert_eq!(cluster.settled("S"), [0, 1, 2]);
     }
 
     #[test]

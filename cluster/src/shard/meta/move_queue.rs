@@ -109,9 +109,7 @@ pub(crate) fn obstacle(cx: &ClusterContext<'_>) -> Option<String> {
 
 /// A member that would forget the queue if it became the meta leader.
 fn go_server(cx: &ClusterContext<'_>) -> Option<PeerId> {
-    let is_go = |peer: &PeerId| {
-        cx.nodes.is_old(*peer) || cx.nodes.get(*peer).is_some_and(|node| node.is_go)
-    };
+    let is_go = |peer: &PeerId| cx.nodes.is_old(*peer) || cx.nodes.is_go(*peer);
     cx.meta_members().iter().copied().find(is_go)
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct Report {
     is_update: bool,
     /// The group of the stream that failed. The Go server does not send it.
     group: String,
-    /// The server that failed. The Go server and our version 0.1.0 do not send it.
+    /// The server that failed. The Go server does not send it.
     peer: Option<[u8; 8]>,
 }
 

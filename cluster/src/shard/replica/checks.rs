@@ -330,7 +330,7 @@ pub(super) fn ready_successor(
     let mut ready: Vec<PeerId> = ready.map(|replica| replica.peer).collect();
     // A new peer follows the log before it is added. A step-down for it would name no successor.
     ready.retain(|peer| raft.members().peers.contains(peer));
-    let is_ours = |peer: &PeerId| cx.nodes.get(*peer).is_some_and(|it| it.online && !it.is_go);
+    let is_ours = |peer: &PeerId| cx.nodes.get(*peer).is_some_and(|it| it.online && !it.is_go());
     if avoids_go && ready.iter().any(is_ours) {
         ready.retain(is_ours);
     }

@@ -4,8 +4,8 @@
 //! part of its messages. The leader then proposes its hash in a [`Marker::Compare`], and a follower
 //! with another hash reports that. Nothing is repaired: a hash does not say who is right.
 //!
-//! A replica of version 0.1 expires messages by its own clock, so those with a TTL, and those past
-//! half of `max_age`, are left out. A replica that cannot be sure of its hash has none.
+//! Under a Go leader, each replica has expired messages by its own clock. So those with a TTL, and
+//! those past half of `max_age`, are left out. A replica that cannot be sure of its hash has none.
 //!
 //! Invariant: a shard has at most one part under way.
 

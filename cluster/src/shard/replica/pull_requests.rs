@@ -17,7 +17,6 @@
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
-use crate::shard::assets::parked_pulls::keeps_pulls;
 use crate::shard::meta::broken_routes::missed_without_jetstream;
 use bytes::Bytes;
 use jetstream::consumer::{MovingPulls, OpenPull, Wanted};
@@ -53,16 +52,12 @@ pub(crate) fn subject(peer: PeerId) -> String {
 
 /// Leaves the waiting pull requests of a drained consumer to its next leader.
 ///
-/// A Go server, version 0.1 or one without JetStream refuses a pull while there is no leader. A
+/// A Go server or one without JetStream refuses a pull while there is no leader. A
 /// client that keeps several pulls open counts on that one all the same, until it is told of the
 /// change. The libraries ask for heartbeats then, so beside such a server those pulls stay here to
 /// be ended.
 pub(crate) fn pass_on(id: ConsumerId, cx: &mut ClusterContext<'_>) {
-    let is_old = |peer| cx.has_extensions(peer) && !keeps_pulls(peer, cx);
-    let all_hold_pulls = cx
-        .nodes
-        .iter()
-        .all(|(peer, it)| !it.online || (it.jetstream && !it.is_go && !is_old(peer)));
+    let all_hold_pulls = cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_go()));
     let moving = if all_hold_pulls { MovingPulls::All } else { MovingPulls::WithoutHeartbeats };
     cx.with_stream(id, |it, cx| it.pass_requests_on(id, moving, cx));
 }

@@ -882,14 +882,19 @@ impl TestCluster {
             let profile = &self.profiles[server];
             let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
             let id = format!("ID{server}{}", profile.id_suffix);
-            let statistics = json!({
+            let mut statistics = json!({
                 "server": { "name": name(server), "id": id, "cluster": profile.cluster,
                             "ver": version, "flags": profile.flags, "tags": profile.all_tags(server),
                             "time": self.clock(server) },
-                "statsz": { "raft_extensions": !profile.is_like_go, "jetstream": {
+                "statsz": { "jetstream": {
                     "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
                     "stats": { "memory": 0, "storage": 0 } } },
             });
+            match profile.protocol {
+                _ if profile.is_like_go => {}
+                Some(version) => statistics["statsz"]["peer_protocol"] = version.into(),
+                None => statistics["statsz"]["raft_extensions"] = true.into(),
+            }
             let subject = format!("$SYS.SERVER.{id}.STATSZ");
             let mut port = Port { router: &mut self.router, server, shard: META_SHARD };
             port.send_system(&subject, statistics.to_string().as_bytes());

@@ -18,6 +18,8 @@ pub struct Profile {
     /// The server speaks none of the protocols that we have added, as a Go server. How such a
     /// server differs within RAFT is simulated in `crate::raft::sim::go_member`.
     pub is_like_go: bool,
+    /// The version of our protocol that its statistics name; `None` as in releases 0.1 and 0.2.
+    pub protocol: Option<u32>,
     /// The limit of all streams in memory, in bytes.
     pub max_memory: i64,
     /// The limit of all streams in files, in bytes.
@@ -46,6 +48,7 @@ impl Default for Profile {
             tags: Vec::new(),
             shards: 1,
             is_like_go: false,
+            protocol: Some(crate::meta::nodes::PROTOCOL),
             max_memory: 1 << 30,
             max_store: 1 << 40,
             limits: Some(AccountLimits::UNLIMITED),

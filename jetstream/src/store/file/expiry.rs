@@ -297,7 +297,7 @@ impl FileStore {
                 }
                 continue;
             }
-            match self.expiry.age.decide(seq, now) {
+            match self.expiry.age.decide(seq) {
                 Aged::Remove => _ = self.remove_one(seq, Removal::Limit)?,
                 Aged::SkipThrough(last) => {
                     is_at_cursor = false;

@@ -191,7 +191,7 @@ impl MemoryStore {
                 *budget -= usize::from(self.expire_one(sequence, expiry, now));
                 continue;
             }
-            match self.age.decide(sequence, now) {
+            match self.age.decide(sequence) {
                 Aged::Remove => _ = self.remove_one(sequence),
                 Aged::SkipThrough(last) => {
                     is_at_cursor = false;

@@ -154,7 +154,7 @@ pub(super) struct Link {
     /// The first of the origin's sequences that a mirror has used for another message. While there
     /// is one, the mirror takes no deliveries.
     pub(super) conflict: Option<u64>,
-    /// The origin has said where its history starts, which a Go server and version 0.1 do not.
+    /// The origin has said where its history starts, which a Go server does not.
     pub(super) knows_history: bool,
     /// The origin's sequence after which the consumer has started; 0 if unknown.
     pub(super) consumer_start: u64,

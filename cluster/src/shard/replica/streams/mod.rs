@@ -25,7 +25,6 @@ use crate::raft::types::{Entry, EntryKind, Index, PeerId, Term};
 use crate::raft::{Raft, State, Time};
 use crate::shard::ClusterContext;
 use crate::shard::assets::emptied;
-use crate::shard::assets::parked_pulls::keeps_pulls;
 use crate::shard::groups::GroupEvent;
 use apply::Progress;
 use bytes::Bytes;
@@ -557,16 +556,7 @@ impl StreamReplica {
                 || elected_at + AWAIT_META_HEARTBEATS * cx.settings.raft.heartbeat <= cx.time;
             return if is_current && knows_age { AgeRule::Propose } else { AgeRule::Keep };
         }
-        if !is_confirmed || self.leader.is_none_or(|leader| leader == cx.own) {
-            AgeRule::Keep
-        } else if self.is_led_by_go_server(cx) {
-            AgeRule::Remove
-        } else if self.leader.is_some_and(|it| cx.has_extensions(it) && !keeps_pulls(it, cx)) {
-            // Version 0.1 proposes no expiry.
-            AgeRule::Propose
-        } else {
-            AgeRule::Keep
-        }
+        if is_confirmed && self.is_led_by_go_server(cx) { AgeRule::Remove } else { AgeRule::Keep }
     }
 
     /// Whether the replica leads, or has applied all that its leader has committed.

@@ -26,7 +26,7 @@ use jetstream::store::error::StoreResult;
 use jetstream::stream::{StoreTail, Stream};
 use std::sync::{Arc, OnceLock};
 
-/// How long a follower waits for the state while it has a leader. An earlier version sends none.
+/// How long a follower waits for the state while it has a leader. A Go server sends none.
 const MAX_WAIT: Time = Time::from_secs(20);
 /// More than a stream stores between two snapshots, which are synced.
 const MAX_TAIL_BYTES: usize = 48 << 20;

@@ -38,7 +38,7 @@ const SPAN: u64 = 4_096;
 /// this operation.
 const ALSO_LOST: u8 = 0xff;
 /// The first byte of a message with the first and the last sequence that a peer has yet to fetch.
-/// They are neither in its store nor in its log. Version 0.1 ignores it.
+/// They are neither in its store nor in its log.
 const UNFETCHED: u8 = 0xfe;
 /// How long [`UNFETCHED`] counts: enough to ask all peers. The sender may fetch from another one.
 const UNFETCHED_FOR: Time = Time::from_secs(10);
