@@ -226,6 +226,8 @@ pub struct View<'a> {
     pub replicas: usize,
     /// The members of the group, with the leader, in the order in which they were added.
     pub members: &'a [Member],
+    /// The other members, the best successor of the leader first.
+    pub successors: &'a [PeerId],
     /// A change of members is not committed yet.
     pub is_changing: bool,
     /// That change adds the last member, and the leader can take it back.
@@ -323,7 +325,9 @@ impl View<'_> {
 
     /// Picks a caught-up successor from `among`.
     fn successor(&self, among: &[PeerId]) -> Option<PeerId> {
-        among.iter().copied().find(|peer| *peer != self.own && self.is_current(*peer))
+        let suits =
+            |peer: &PeerId| among.contains(peer) && *peer != self.own && self.is_current(*peer);
+        self.successors.iter().copied().find(suits)
     }
 
     fn ask(&self, desired: &Desired) -> Reconcile {
@@ -619,6 +623,7 @@ mod tests {
                 group: &group,
                 replicas,
                 members: &seen,
+                successors: &[A, B, C, D],
                 is_changing: false,
                 is_adding: false,
                 has_snapshot: true,
@@ -712,6 +717,7 @@ mod tests {
                 group: &assigned,
                 replicas: 1,
                 members,
+                successors: &[A, B, C, D],
                 is_changing: false,
                 is_adding: false,
                 has_snapshot: true,
@@ -741,6 +747,7 @@ mod tests {
                 group: &assigned,
                 replicas: 3,
                 members: &[current(A), current(B), current(C), newcomer],
+                successors: &[A, B, C, D],
                 is_changing: false,
                 is_adding: false,
                 has_snapshot: true,
@@ -771,6 +778,7 @@ mod tests {
             group: &assigned,
             replicas,
             members: &members,
+            successors: &[A, B, C, D],
             is_changing: false,
             is_adding: false,
             has_snapshot: true,
@@ -815,6 +823,7 @@ mod tests {
             group: &assigned,
             replicas: target.len(),
             members: &members,
+            successors: &[A, B, C, D],
             is_changing: is_adding,
             is_adding,
             has_snapshot: true,

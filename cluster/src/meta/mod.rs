@@ -18,6 +18,7 @@ pub mod op;
 pub mod placement;
 pub(crate) mod planner;
 mod snapshot;
+pub mod status;
 
 #[cfg(test)]
 mod tests;

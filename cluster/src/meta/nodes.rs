@@ -1,7 +1,12 @@
-//! The servers of JetStream's domain, as this server knows them.
+//! The peer table: the servers of JetStream's domain, each with its implementation, its
+//! reachability and its health. The meta shard writes the table, and the stream shards have copies.
+//!
+//! Invariant: an entry describes one process. When another process takes the server's name, the
+//! entry is replaced as a whole, so nothing that was known of a Go server is applied to ours.
 
 use super::Malformed;
 use super::group::Group;
+use super::status::{self, Status};
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use jetstream::config::StorageType;
@@ -13,8 +18,8 @@ use std::time::Duration;
 
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
-/// A server repeats each report of its condition, such as being impaired, within this.
-const REPORTED_FOR: Duration = Duration::from_secs(2);
+/// How long a server's report counts that it is in another meta group.
+const FOREIGN_FOR: Duration = Duration::from_secs(2);
 /// How exactly statistics show their server's clock: they take time to arrive.
 const CLOCK_PRECISION: Duration = Duration::from_millis(500);
 /// How long statistics may be on their way. Their server's clock seems behind by that much.
@@ -34,6 +39,12 @@ pub fn peer_id(server_name: &str) -> PeerId {
         *digit = DIGITS[usize::from(byte % 62)];
     }
     PeerId(id)
+}
+
+/// The subject on which a process takes requests for its statistics. Without a reply subject, the
+/// process broadcasts them.
+pub(crate) fn statsz_subject(server_id: &str) -> String {
+    format!("$SYS.REQ.SERVER.{server_id}.STATSZ")
 }
 
 /// What a server can hold, in bytes. Zero is nothing.
@@ -74,6 +85,15 @@ pub enum Implementation {
     Ours(u32),
 }
 
+/// A kind of link that leads to a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Link {
+    /// A route to that very process.
+    Route,
+    /// A gateway or leafnode connection, which may begin at another server of this cluster.
+    Indirect,
+}
+
 /// A server.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Node {
@@ -95,7 +115,11 @@ pub struct Node {
     pub implementation: Implementation,
     /// The server's capacity and usage, once it has reported them.
     pub room: Option<(Capacity, Usage)>,
-    /// Whether it is online.
+    /// The kind of link that has last led to this process; `None` if none has been found yet.
+    pub link: Option<Link>,
+    /// Whether a responsive link leads to this process. A server in lame duck mode is reachable.
+    pub is_reachable: bool,
+    /// Whether it is reachable, responds, and has not announced that it leaves.
     pub online: bool,
     /// When it last went offline, or announced that it leaves.
     pub offline_since: Time,
@@ -113,15 +137,14 @@ pub struct Node {
     pub reports: u32,
     /// The server has announced its shutdown or lame duck mode.
     pub has_left: bool,
-    /// When it was last reported as [impaired](Nodes::is_impaired), if that was a moment ago.
-    pub impaired_at: Option<Time>,
-    /// When it last reported that it [refills](Nodes::is_refilling), if that was a moment ago.
-    pub refilling_at: Option<Time>,
-    /// When it last reported that its disk refuses writes, if that was a moment ago.
-    pub unwritable_at: Option<Time>,
-    /// When it last reported each stream that it cannot read, if that was a moment ago; by the name
-    /// of the stream's group.
-    pub unreadable: BTreeMap<String, Time>,
+    /// What the server says of its health.
+    pub status: Status,
+    /// When `status` arrived.
+    pub status_at: Time,
+    /// Another server [says](Status::cut_off) that this one lacks the route to a server that runs.
+    pub is_cut_off: bool,
+    /// The server is held responsible for a route that keeps stalling.
+    pub has_stalling_route: bool,
     /// When it last reported that it is in another meta group, if that was a moment ago.
     pub foreign_at: Option<Time>,
 }
@@ -148,6 +171,8 @@ impl Node {
             needs_system_account: server.flags & FOLLOWS_CLUSTER_TRAFFIC == 0,
             implementation: protocol.map_or(Implementation::Go, Implementation::Ours),
             room: running.config.zip(running.stats),
+            link: None,
+            is_reachable: true,
             online: true,
             offline_since: Time::ZERO,
             seen: now,
@@ -156,10 +181,10 @@ impl Node {
             was_late: false,
             reports: 1,
             has_left: false,
-            impaired_at: None,
-            refilling_at: None,
-            unwritable_at: None,
-            unreadable: BTreeMap::new(),
+            status: Status::default(),
+            status_at: now,
+            is_cut_off: false,
+            has_stalling_route: false,
             foreign_at: None,
         })
     }
@@ -167,6 +192,11 @@ impl Node {
     /// Whether the server is known to speak only the Go server's protocol.
     pub fn is_go(&self) -> bool {
         self.implementation == Implementation::Go
+    }
+
+    /// Whether the server speaks our protocol.
+    pub fn is_ours(&self) -> bool {
+        matches!(self.implementation, Implementation::Ours(_)) && !self.is_refused()
     }
 
     /// Whether the server is a release of ours that is too old to share a cluster with this one.
@@ -197,10 +227,9 @@ impl Node {
         u64::try_from(max).unwrap_or(0).saturating_sub(used.max(reserved).max(assigned))
     }
 
-    /// The subject on which the server takes requests for its statistics. There is interest in it
-    /// while the server is connected.
+    /// See [`statsz_subject`].
     pub(crate) fn statsz_subject(&self) -> String {
-        format!("$SYS.REQ.SERVER.{}.STATSZ", self.server_id)
+        statsz_subject(&self.server_id)
     }
 
     /// Whether its version is that one or a later one; an unknown version counts as the latest.
@@ -295,9 +324,11 @@ impl Nodes {
         found.map(|(peer, _)| peer).collect()
     }
 
-    /// The servers that are [refused](Node::is_refused).
+    /// The servers that are [refused](Node::is_refused) and still run. A later process of the same
+    /// name may speak before its statistics arrive.
     pub(crate) fn refused_servers(&self) -> BTreeSet<PeerId> {
-        self.iter().filter(|(_, node)| node.is_refused()).map(|(peer, _)| peer).collect()
+        let found = self.iter().filter(|(_, node)| node.is_refused() && node.is_reachable);
+        found.map(|(peer, _)| peer).collect()
     }
 
     /// Whether a server is known to speak only the Go server's protocol.
@@ -305,8 +336,7 @@ impl Nodes {
         self.get(peer).is_some_and(Node::is_go)
     }
 
-    /// Whether a Go server with JetStream is online under this id. Missing interest in our own
-    /// subjects does not show that: a server that has died is online until the next check.
+    /// Whether a Go server with JetStream is online under this id.
     pub(crate) fn is_online_go_server(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.online && node.is_go() && node.jetstream)
     }
@@ -329,19 +359,14 @@ impl Nodes {
     /// Whether other servers should get new work, because this one's disk hangs or fails the reads
     /// of many streams, or it lacks a sound route to a server that runs.
     pub fn is_impaired(&self, peer: PeerId) -> bool {
-        self.get(peer).is_some_and(|node| node.impaired_at.is_some())
+        self.get(peer).is_some_and(|node| {
+            node.status.has_failing_disk || node.is_cut_off || node.has_stalling_route
+        })
     }
 
     /// Whether a server is online and not impaired.
     pub fn takes_work(&self, peer: PeerId) -> bool {
         self.is_online(peer) && !self.is_impaired(peer)
-    }
-
-    /// Records a report that a server is impaired.
-    pub fn mark_impaired(&mut self, peer: PeerId, now: Time) {
-        if let Some(node) = self.nodes.get_mut(&peer) {
-            node.impaired_at = Some(now);
-        }
     }
 
     /// Whether a server is the last choice for new streams and consumers. Unlike an impaired one, a
@@ -352,43 +377,88 @@ impl Nodes {
 
     /// Whether a server's disk refuses writes, or an error of it has stopped a replica.
     pub(crate) fn is_unwritable(&self, peer: PeerId) -> bool {
-        self.get(peer).is_some_and(|node| node.unwritable_at.is_some())
+        self.get(peer).is_some_and(|node| node.status.is_unwritable)
     }
 
     /// Whether a server cannot read a block of the stream with this group.
     pub(crate) fn cannot_read(&self, peer: PeerId, stream: &Group) -> bool {
-        self.get(peer).is_some_and(|node| node.unreadable.contains_key(&stream.name))
+        let mut unreadable = self.get(peer).into_iter().flat_map(|node| &node.status.unreadable);
+        unreadable.any(|it| it.group == stream.name)
     }
 
     /// Whether a server cannot read a block of some stream.
     pub(crate) fn has_unreadable(&self, peer: PeerId) -> bool {
-        self.get(peer).is_some_and(|node| !node.unreadable.is_empty())
+        self.get(peer).is_some_and(|node| !node.status.unreadable.is_empty())
     }
 
-    /// Records a server's report that it cannot read a block of the stream with this group.
-    pub(crate) fn mark_unreadable(&mut self, peer: PeerId, stream: &Group, now: Time) {
-        if let Some(node) = self.nodes.get_mut(&peer) {
-            node.unreadable.insert(stream.name.clone(), now);
-        }
+    /// Whether a server has released its disk reserve.
+    pub(crate) fn is_full(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| node.status.is_full)
     }
 
-    /// Records a report that a server's disk refuses writes.
-    pub(crate) fn mark_unwritable(&mut self, peer: PeerId, now: Time) {
-        if let Some(node) = self.nodes.get_mut(&peer) {
-            node.unwritable_at = Some(now);
-        }
+    /// Whether a group has a full member, and no majority of others that are online.
+    pub(crate) fn needs_full_server(&self, members: &[PeerId]) -> bool {
+        let others = members.iter().filter(|peer| !self.is_full(**peer) && self.is_online(**peer));
+        members.iter().any(|peer| self.is_full(*peer)) && others.count() <= members.len() / 2
     }
 
     /// Whether some replica on a server fetches messages, so that a consumer there might wait.
     pub(crate) fn is_refilling(&self, peer: PeerId) -> bool {
-        self.get(peer).is_some_and(|node| node.refilling_at.is_some())
+        self.get(peer).is_some_and(|node| node.status.is_refilling)
     }
 
-    /// Records a server's report that it refills.
-    pub(crate) fn mark_refilling(&mut self, peer: PeerId, now: Time) {
-        if let Some(node) = self.nodes.get_mut(&peer) {
-            node.refilling_at = Some(now);
+    /// Records what a server says of its health.
+    pub(crate) fn set_status(&mut self, peer: PeerId, status: Status, now: Time) {
+        let Some(node) = self.nodes.get_mut(&peer) else { return };
+        // An unchanged table is not copied to the stream shards.
+        if status != Status::default() {
+            node.status_at = now;
         }
+        if node.status != status {
+            node.status = status;
+            self.assess_routes();
+        }
+    }
+
+    /// Derives from all statuses which servers are impaired by their routes.
+    ///
+    /// Of the two ends of a stalling route, one that has fewer such routes is not impaired.
+    /// Otherwise one server with a bad network would impair all, and no leader could move.
+    fn assess_routes(&mut self) {
+        let mut cut_off: BTreeSet<PeerId> = BTreeSet::new();
+        let mut stalling: BTreeMap<PeerId, BTreeSet<PeerId>> = BTreeMap::new();
+        for (peer, node) in self.iter() {
+            cut_off.extend(&node.status.cut_off);
+            for other in &node.status.stalling {
+                stalling.entry(peer).or_default().insert(*other);
+                stalling.entry(*other).or_default().insert(peer);
+            }
+        }
+
+        let count = |peer: &PeerId| stalling.get(peer).map_or(0, BTreeSet::len);
+        for (peer, node) in &mut self.nodes {
+            let mut other_ends = stalling.get(peer).into_iter().flatten();
+            node.is_cut_off = cut_off.contains(peer);
+            node.has_stalling_route = other_ends.any(|other| count(other) <= count(peer));
+        }
+    }
+
+    /// Records which kind of responsive link leads to a server now. Returns whether the server has
+    /// just become unreachable.
+    pub(crate) fn set_link(&mut self, peer: PeerId, found: Option<Link>, now: Time) -> bool {
+        let Some(node) = self.nodes.get_mut(&peer) else { return false };
+        let is_reachable = match found {
+            Some(Link::Route) => true,
+            Some(Link::Indirect) => node.link != Some(Link::Route),
+            // The permissions of a link can hide a server whose statistics arrive all the same.
+            None => node.link.is_none() && node.reports > 0 && now < node.seen + SILENT,
+        };
+        if is_reachable {
+            node.link = found;
+        } else if std::mem::take(&mut node.online) {
+            node.offline_since = now;
+        }
+        std::mem::replace(&mut node.is_reachable, is_reachable) && !is_reachable
     }
 
     /// Whether a server is online, but without JetStream or in another meta group.
@@ -446,14 +516,18 @@ impl Nodes {
 
     /// Records a server's statistics. Returns `false` and ignores them if they come from a second
     /// server with the same name that has no JetStream or is in another cluster.
+    /// [`Nodes::set_link`] must follow, unless this process was already known as reachable.
     pub fn update(&mut self, mut node: Node) -> bool {
         let peer = peer_id(&node.name);
         if let Some(known) = self.nodes.get(&peer) {
             if known.server_id == node.server_id {
-                node.impaired_at = known.impaired_at;
-                node.refilling_at = known.refilling_at;
-                node.unwritable_at = known.unwritable_at;
-                node.unreadable.clone_from(&known.unreadable);
+                node.status.clone_from(&known.status);
+                node.status_at = known.status_at;
+                node.is_cut_off = known.is_cut_off;
+                node.has_stalling_route = known.has_stalling_route;
+                // Statistics that arrive without the route have come another way.
+                node.link =
+                    known.link.map(|link| if known.is_reachable { link } else { Link::Indirect });
                 node.foreign_at = known.foreign_at;
                 node.reports = known.reports.saturating_add(1);
                 node.has_left = known.has_left;
@@ -494,26 +568,23 @@ impl Nodes {
         }
     }
 
-    /// Decides which of the other servers are online: those that have published statistics lately
-    /// and that `is_reachable` accepts.
-    pub fn check(
-        &mut self,
-        own: PeerId,
-        now: Time,
-        mut is_reachable: impl FnMut(PeerId, &Node) -> bool,
-    ) {
+    /// Expires old reports, and decides which of the other servers are online: the reachable ones
+    /// that have published statistics lately and that `responds` accepts.
+    pub fn check(&mut self, own: PeerId, now: Time, responds: impl Fn(PeerId, &Node) -> bool) {
         for node in self.nodes.values_mut() {
-            node.impaired_at.take_if(|at| *at + REPORTED_FOR <= now);
-            node.unwritable_at.take_if(|at| *at + REPORTED_FOR <= now);
-            node.foreign_at.take_if(|at| *at + REPORTED_FOR <= now);
-            node.refilling_at.take_if(|at| *at + REPORTED_FOR <= now);
-            node.unreadable.retain(|_, at| now < *at + REPORTED_FOR);
+            node.foreign_at.take_if(|at| *at + FOREIGN_FOR <= now);
+            if node.status_at + status::VALID_FOR <= now {
+                node.status = Status::default();
+            }
         }
+        self.assess_routes();
+
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
             let is_online = !node.has_left
                 && !node.is_refused()
                 && now.saturating_sub(node.seen) < SILENT
-                && is_reachable(*peer, node);
+                && node.is_reachable
+                && responds(*peer, node);
             if node.online && !is_online {
                 node.offline_since = now;
             }
@@ -565,6 +636,48 @@ mod tests {
         // A server in lame duck mode goes on publishing statistics.
         nodes.update(at(SILENT));
         assert!(!nodes.is_online(peer));
+    }
+
+    fn reported(name: &str, id: &str) -> Node {
+        let statistics = serde_json::json!({ "server": { "name": name, "id": id, "flags": 7 } });
+        Node::from_statsz(statistics.to_string().as_bytes(), Time::ZERO).expect("statistics")
+    }
+
+    #[test]
+    fn a_server_is_reachable_by_the_kind_of_link_that_has_led_to_it() {
+        let (route, indirect) = (Some(Link::Route), Some(Link::Indirect));
+        for steps in [
+            &[(None, true), (indirect, true), (None, false), (indirect, true)],
+            &[(route, true), (indirect, false), (None, false), (route, true)],
+        ] {
+            let (mut nodes, peer) = (Nodes::default(), peer_id("a"));
+            nodes.update(reported("a", "1"));
+            let mut was_reachable = true;
+            for (link, is_reachable) in *steps {
+                assert_eq!(nodes.set_link(peer, link, Time::ZERO), was_reachable && !is_reachable);
+                assert_eq!(nodes.get(peer).expect("known").is_reachable, is_reachable, "{steps:?}");
+                was_reachable = is_reachable;
+            }
+        }
+    }
+
+    #[test]
+    fn a_status_ends_with_its_process_or_its_time() {
+        let members = ["a", "b", "c"].map(peer_id);
+        let full = Status { is_full: true, ..Status::default() };
+        let mut nodes = Nodes::default();
+        ["a", "b", "c"].into_iter().for_each(|name| _ = nodes.update(reported(name, "1")));
+        nodes.set_status(members[0], full.clone(), Time::ZERO);
+        assert!(!nodes.needs_full_server(&members));
+        nodes.gone("b", Time::ZERO);
+        nodes.update(reported("a", "1"));
+        assert!(nodes.needs_full_server(&members));
+
+        nodes.check(members[2], status::VALID_FOR, |_, _| true);
+        assert!(!nodes.is_full(members[0]));
+        nodes.set_status(members[0], full, status::VALID_FOR);
+        nodes.update(reported("a", "2"));
+        assert!(!nodes.is_full(members[0]));
     }
 
     #[test]

@@ -15,6 +15,7 @@ use super::engine::{Raft, Role};
 use super::error::RaftError;
 use super::follower::Follower;
 use super::parameters::Safeguard;
+use super::quiescence::Liveness;
 use super::quorum::{Outcome, Tally, Vote};
 use super::types::{
     Extension, ExtensionKind, HardState, Inbox, Index, PeerId, Position, Term, VoteRequest,
@@ -239,7 +240,7 @@ impl Raft {
             Role::Leader(_) => !self.is_isolated_leader(now),
             Role::Follower(follower) => {
                 follower.leader_seen().is_some_and(|seen| now < seen + self.parameters.silence())
-                    && follower.leader_shard().is_none_or(|shard| shard.last_seen().is_some())
+                    && follower.leader_shard().is_none_or(Liveness::is_connected)
             }
             Role::Candidate(_) | Role::Closed => false,
         }

@@ -78,7 +78,7 @@ impl Leader {
     /// When a peer was last heard from, or else its shard while it is quiescent.
     fn last_seen(&self, peer: PeerId) -> Option<Time> {
         let last_seen = self.peers.get(&peer)?.last_seen;
-        let shard_seen = self.quiescence.shard_of(peer).and_then(Liveness::last_seen);
+        let shard_seen = self.quiescence.shard_of(peer).map(Liveness::last_seen);
         Some(shard_seen.map_or(last_seen, |seen| seen.max(last_seen)))
     }
 

@@ -14,7 +14,7 @@
 //! delays an election.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::effects::{Effects, Time};
 use super::engine::{Raft, Role};
@@ -28,14 +28,15 @@ pub struct Liveness(Arc<Shard>);
 #[derive(Debug)]
 struct Shard {
     id: u64,
-    /// In microseconds; `u64::MAX` while there is no connection.
+    /// In microseconds.
     last_seen: AtomicU64,
+    is_connected: AtomicBool,
 }
 
 impl Liveness {
     /// A shard that was not heard from yet.
     pub fn new(id: u64) -> Liveness {
-        Liveness(Arc::new(Shard { id, last_seen: u64::MAX.into() }))
+        Liveness(Arc::new(Shard { id, last_seen: 0.into(), is_connected: false.into() }))
     }
 
     /// A random number that the shard has chosen at its start.
@@ -43,26 +44,36 @@ impl Liveness {
         self.0.id
     }
 
-    /// When the shard was last heard from; `None` while its server cannot be reached.
-    pub fn last_seen(&self) -> Option<Time> {
-        let micros = self.0.last_seen.load(Ordering::Relaxed);
-        (micros != u64::MAX).then(|| Time::from_micros(micros))
+    /// When the shard was last heard from.
+    pub fn last_seen(&self) -> Time {
+        Time::from_micros(self.0.last_seen.load(Ordering::Relaxed))
     }
 
-    /// Sets [`Liveness::last_seen`].
-    pub fn set_last_seen(&self, at: Option<Time>) {
-        let micros = at.and_then(|at| u64::try_from(at.as_micros()).ok());
-        self.0.last_seen.store(micros.unwrap_or(u64::MAX), Ordering::Relaxed);
+    /// Whether the shard has been heard from since its server was last unreachable.
+    pub fn is_connected(&self) -> bool {
+        self.0.is_connected.load(Ordering::Relaxed)
+    }
+
+    /// Records that the shard was heard from.
+    pub fn record_heartbeat(&self, now: Time) {
+        let micros = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
+        self.0.last_seen.store(micros, Ordering::Relaxed);
+        self.0.is_connected.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that the shard's server has become unreachable.
+    pub fn disconnect(&self) {
+        self.0.is_connected.store(false, Ordering::Relaxed);
     }
 
     /// Whether the shard is connected, and was heard from less than `silence` ago.
     pub fn is_live(&self, silence: Time, now: Time) -> bool {
-        self.last_seen().is_some_and(|seen| now < seen + silence)
+        self.is_connected() && now < self.last_seen() + silence
     }
 
     /// The later of the times at which a member and its shard were heard from.
     pub(super) fn latest(shard: &Option<Liveness>, member: Time) -> Time {
-        shard.as_ref().and_then(Liveness::last_seen).map_or(member, |shard| shard.max(member))
+        shard.as_ref().map_or(member, |shard| shard.last_seen().max(member))
     }
 }
 
@@ -137,7 +148,7 @@ impl Raft {
     pub fn wake(&mut self, now: Time, effects: &mut Effects) {
         let Role::Follower(follower) = &self.role else { return self.wake_as_leader(now) };
         let Some((shard, leader)) = follower.leader_shard().zip(follower.leader()) else { return };
-        if shard.last_seen().is_none() {
+        if !shard.is_connected() {
             self.on_unreachable(leader, now, effects);
         } else {
             self.end_quiescence(now);

@@ -9,8 +9,7 @@ use super::groups::Groups;
 use super::meta::start_time::StartTime;
 use super::meta::state::Meta;
 use super::replica::Worklists;
-use super::replica::streams::repair;
-use super::{Settings, meta};
+use super::{Settings, meta, successors};
 use crate::meta::nodes::{Nodes, peer_id};
 use crate::meta::op::Op;
 use crate::meta::placement::{Choice, Loads};
@@ -277,9 +276,11 @@ impl ClusterContext<'_> {
         start.is_after(created)
     }
 
-    /// Whether a peer is reachable and is not a Go server.
+    /// Whether a peer is reachable, speaks our protocol, and has said that its JetStream runs.
     pub(crate) fn has_extensions(&self, peer: PeerId) -> bool {
-        self.out.reaches(&self.settings.system_account, repair::subject(peer).as_bytes())
+        self.nodes.get(peer).is_some_and(|node| {
+            node.is_reachable && node.is_ours() && (node.room.is_some() || peer == self.own)
+        })
     }
 
     /// The directory of the RAFT logs.
@@ -310,6 +311,8 @@ impl ClusterContext<'_> {
 
     /// Steps down as the leader of a group. Does nothing to a follower.
     pub(crate) fn step_down(&mut self, id: GroupId, successor: Option<PeerId>) {
+        let best = || successors::rank(id, None, |_| false, self).first().map(|it| it.peer);
+        let successor = successor.or_else(best);
         self.with_raft(id, |raft, now, effects| raft.step_down(successor, now, effects));
     }
 

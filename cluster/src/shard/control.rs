@@ -5,10 +5,8 @@
 
 use super::api::{consumer, interest_barrier, passed_requests};
 use super::assets::{consumer_barrier, migration, restore, watchers};
-use super::meta::membership::{IMPAIRED_SUBJECT, REFILLING_SUBJECT, UNWRITABLE_SUBJECT};
 use super::meta::results::Report;
-use super::meta::{broken_routes, merge, unreadable_replicas};
-use super::meta::{directories, evacuation_room, legacy_leaders, move_queue, stalling_routes};
+use super::meta::{directories, evacuation_room, legacy_leaders, merge, move_queue, status};
 use super::monitor::usage;
 use super::replica::stream_drains;
 use super::{ClusterContext, ClusterState};
@@ -16,7 +14,6 @@ use crate::meta::Malformed;
 use crate::meta::consumer_request::ConsumerRequest;
 use crate::meta::convergence::{Asset, Reconcile};
 use crate::raft::Time;
-use crate::raft::types::PeerId;
 use jetstream::shard::Incoming;
 
 /// Interval of the periodic checks.
@@ -72,18 +69,8 @@ impl ClusterState {
         let payload = &message.payload;
         if subject.starts_with("$SYS.SERVER.") {
             self.server_event(subject, payload, cx);
-        } else if subject == IMPAIRED_SUBJECT
-            && let Ok(peer) = payload[..].try_into()
-        {
-            cx.nodes.mark_impaired(PeerId(peer), cx.time);
-        } else if subject == REFILLING_SUBJECT
-            && let Ok(peer) = payload[..].try_into()
-        {
-            cx.nodes.mark_refilling(PeerId(peer), cx.time);
-        } else if subject == UNWRITABLE_SUBJECT
-            && let Ok(peer) = payload[..].try_into()
-        {
-            cx.nodes.mark_unwritable(PeerId(peer), cx.time);
+        } else if subject == status::SUBJECT {
+            status::received(payload, cx);
         } else if subject.starts_with(interest_barrier::PREFIX) {
             interest_barrier::answer(message, cx);
         } else if let Some(copy) = passed_requests::unpack(subject, message) {
@@ -95,12 +82,6 @@ impl ClusterState {
             self.directory_notice(payload, cx);
         } else if subject == merge::SUBJECT {
             self.merge_notice(payload, cx);
-        } else if subject == broken_routes::SUBJECT {
-            self.servers.broken_routes_mut().received(payload, cx);
-        } else if subject == unreadable_replicas::SUBJECT {
-            unreadable_replicas::received(payload, cx);
-        } else if subject == stalling_routes::SUBJECT {
-            self.servers.stalling_routes_mut().received(payload, cx);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
             self.usage.received(source, payload, cx);
         } else if subject.starts_with(consumer_barrier::PREFIX) {
@@ -171,12 +152,7 @@ impl ClusterState {
         let others = [
             format!("{}>", usage::PREFIX),
             migrations.responses(),
-            IMPAIRED_SUBJECT.to_owned(),
-            REFILLING_SUBJECT.to_owned(),
-            UNWRITABLE_SUBJECT.to_owned(),
-            broken_routes::SUBJECT.to_owned(),
-            stalling_routes::SUBJECT.to_owned(),
-            unreadable_replicas::SUBJECT.to_owned(),
+            status::SUBJECT.to_owned(),
             directories::SUBJECT.to_owned(),
             merge::SUBJECT.to_owned(),
             interest_barrier::subject(cx.own),
@@ -228,9 +204,8 @@ impl ClusterState {
         cx.shards.shared().unwritable.set(cx.shard.index, usize::from(is_unwritable));
 
         if cx.shards.is_meta_shard() {
-            cx.groups.notice_lost_leaders(cx.time, cx.out);
             cx.groups.reopen_due(cx.time, cx.now, cx.out);
-            self.tick_membership(cx);
+            self.tick_membership(is_full, cx);
             self.legacy_leaders.tick(self.assets.migrations().inbox(), &mut self.reconciler, cx);
             self.router.tick_balance(&mut self.reconciler, cx);
             move_queue::start_due(self.assets.migrations().inbox(), &mut self.reconciler, cx);

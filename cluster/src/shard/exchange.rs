@@ -21,6 +21,7 @@ use super::write_budget::WriteBudget;
 use super::{ClusterContext, ClusterState, ServerShard, Settings};
 use crate::meta::Change;
 use crate::meta::nodes::{Nodes, peer_id};
+use crate::meta::status::UnreadableStream;
 use crate::raft::types::PeerId;
 use jetstream::shard::{ClientId, Host, Incoming, Outgoing, ShardId};
 use jetstream::util::time::Timestamp;
@@ -53,8 +54,8 @@ pub struct Shared {
     pub(super) refills: Total,
     /// The shards whose writes the disk refuses.
     pub(super) unwritable: Total,
-    /// 1 while a route that keeps stalling impairs this server.
-    pub(super) stalling: Total,
+    /// By shard: the streams of which this server cannot read a block.
+    pub(super) unreadable: Mutex<BTreeMap<usize, Vec<UnreadableStream>>>,
     /// The shards that have carried out the assignments which they got at the start.
     pub(super) started: Total,
     /// The free bytes of the disk at the meta shard's last check; the maximum if unknown.
@@ -110,7 +111,7 @@ impl Shared {
             catch_ups: total(),
             refills: total(),
             unwritable: total(),
-            stalling: total(),
+            unreadable: Mutex::default(),
             started: total(),
             free_disk_bytes: AtomicU64::new(u64::MAX),
             write_budget: Arc::default(),
@@ -283,7 +284,14 @@ impl ClusterContext<'_> {
             self.shards.reported_nodes.clone_from(self.nodes);
             let nodes = self.nodes.clone();
             self.groups.follow_servers(&nodes);
-            self.shards.command_all(move |_, cx| cx.take_nodes(nodes));
+            self.shards.command_all(move |state, cx| {
+                let has_filled = |(peer, _)| nodes.is_full(peer) && !cx.nodes.is_full(peer);
+                if nodes.iter().any(has_filled) {
+                    // Publishers could use up the reserve before the next check.
+                    state.assets.replicas().check_led_streams(cx);
+                }
+                cx.take_nodes(nodes);
+            });
         }
 
         let is_current = self.groups.raft(self.meta.id()).is_some_and(|raft| {

@@ -31,6 +31,7 @@ mod meta;
 mod monitor;
 mod replica;
 mod settings;
+mod successors;
 #[cfg(any(test, feature = "sim"))]
 #[cfg_attr(not(test), expect(dead_code, reason = "only the unit tests use the private methods"))]
 pub mod test_cluster;
@@ -78,8 +79,8 @@ use monitor::log::ClusterLog;
 pub use monitor::reports::{DegradedStream, GroupReport, MetaReport, PeerReport};
 use monitor::usage::Usage;
 pub use replica::compaction::Compaction;
+use replica::disk_reserve::DiskReserve;
 pub(crate) use replica::disk_reserve::remove_file as remove_disk_reserve;
-use replica::disk_reserve::{DiskReserve, FULL_SUBJECT};
 use replica::publish_credit::{self, OwedCredit};
 use replica::reads::{Read, is_strong};
 pub use replica::scrub::Scrub;
@@ -537,7 +538,7 @@ impl ClusterState {
         if cx.shards.is_meta_shard() {
             subjects.extend([relay, lists, publish_credit::SUBJECT].map(str::to_owned));
         } else {
-            subjects.extend(["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, lists].map(str::to_owned));
+            subjects.extend(["$JSC.SI.>", "$JSC.CI.>", lists].map(str::to_owned));
             subjects.extend([
                 cx.groups.heartbeat_subject(),
                 assets::parked_pulls::subject(cx.own),
@@ -805,8 +806,6 @@ impl ClusterState {
             cx.groups.heartbeat_received(&message.payload, cx.time);
         } else if subject.starts_with(assets::parked_pulls::PREFIX) {
             self.held_requests.received_from_peer(&message.payload, cx);
-        } else if subject == FULL_SUBJECT {
-            self.assets.replicas_mut().record_full_server(&message.payload, cx);
         } else if !self.assets.replicas_mut().on_message(subject, message, cx) {
             lists::info_requested(subject, message, &self.assets, cx);
         }

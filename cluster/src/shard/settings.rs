@@ -74,6 +74,7 @@ impl Settings {
             jetstream: true,
             implementation: Implementation::Ours(PROTOCOL),
             domain: self.domain.clone(),
+            is_reachable: true,
             online: true,
             ..Node::default()
         }

@@ -158,6 +158,19 @@ pub struct Incoming {
     pub payload: Bytes,
 }
 
+/// The route connections to one other server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// The id of the other server's process.
+    pub server_id: String,
+    /// The other server's name.
+    pub server_name: String,
+    /// The connection that carries the system account is open and not suspect.
+    pub is_responsive: bool,
+    /// One connection is suspect while another responds, so some accounts do not reach the server.
+    pub is_stalling: bool,
+}
+
 /// The severity of a log line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Level {
@@ -205,9 +218,9 @@ pub trait Host {
         Some(self.has_interest(account, subject))
     }
 
-    /// Like [`Host::has_interest`], but ignores subscriptions behind a suspect link. Decisions
-    /// about other servers use this method, so that work leaves a silent server. Messages for
-    /// clients are still sent on a suspect link, because it may recover.
+    /// Like [`Host::has_interest`], but ignores subscriptions behind a suspect link. Messages for
+    /// clients are still sent on a suspect link, because it may recover. Any wildcard subscriber
+    /// counts, so this says nothing about another server.
     fn reaches(&self, account: &str, subject: &[u8]) -> bool {
         self.has_interest(account, subject)
     }
@@ -246,10 +259,9 @@ pub trait Host {
         false
     }
 
-    /// Whether one connection to a server is suspect while another responds, so that some
-    /// accounts do not reach it. A driver without links never knows.
-    fn has_stalling_route(&self, _server_id: &str) -> bool {
-        false
+    /// The servers that this one has routes to. A driver without links has none.
+    fn routes(&self, _system_account: &str) -> Vec<Route> {
+        Vec::new()
     }
 
     /// Reports that a routed server belongs to another cluster of the same name, so that it is not

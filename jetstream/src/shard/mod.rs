@@ -64,7 +64,7 @@ pub use entry::closing::Closing;
 pub use entry::consumer_replica::DecodedState;
 pub use entry::stream_replica::{remove_absent, withdraw_mirror};
 pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
-pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Target};
+pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Route, Target};
 pub use ids::{
     AssetId, ConsumerId, GroupId, JobId, RestoreId, SnapshotId, StreamId, StreamKey, Watcher,
 };

@@ -3,6 +3,7 @@
 use crate::core::delivery::Kind;
 use crate::core::peers::link::{HubAccounts, Link};
 use cluster::links::watchdog::Health;
+use jetstream::shard::Route;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,16 +56,35 @@ impl Links {
         self.suspect_count.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether one route connection to a server is suspect while another is steady, as on a path
-    /// that drops large packets. Neither the server's death nor a partition has that effect.
-    pub(crate) fn has_stalling_route(&self, server_id: &str) -> bool {
-        if !self.has_suspects() {
-            return false;
+    /// The servers that this one has routes to.
+    ///
+    /// A route is stalling if one connection is suspect while another is steady, as on a path that
+    /// drops large packets. Neither the server's death nor a partition has that effect.
+    pub(crate) fn routes(&self, system_account: &str) -> Vec<Route> {
+        let connections = self.of_kind(Kind::Router);
+        let mut by_server: BTreeMap<&str, Vec<&Link>> = BTreeMap::new();
+        for link in &connections {
+            by_server.entry(&link.shown.server_id).or_default().push(link);
         }
-        let mut pool = self.of_kind(Kind::Router);
-        pool.retain(|route| route.shown.server_id == server_id);
-        pool.iter().any(|route| route.health.is_suspect())
-            && pool.iter().any(|route| route.health.is_steady())
+
+        let route = |pool: Vec<&Link>| {
+            // Without a connection of its own, the system account shares one with other accounts.
+            let pinned = pool.iter().find(|link| link.shown.account == system_account);
+            let is_shared_and_responsive =
+                |link: &&Link| link.shown.account.is_empty() && !link.health.is_suspect();
+            let shown = &pool.first()?.shown;
+            Some(Route {
+                server_id: shown.server_id.clone(),
+                server_name: shown.name_or_id().to_owned(),
+                is_responsive: match pinned {
+                    Some(link) => !link.health.is_suspect(),
+                    None => pool.iter().any(is_shared_and_responsive),
+                },
+                is_stalling: pool.iter().any(|link| link.health.is_suspect())
+                    && pool.iter().any(|link| link.health.is_steady()),
+            })
+        };
+        by_server.into_values().filter_map(route).collect()
     }
 
     /// Whether another process has joined the cluster under the name of a route's server since that

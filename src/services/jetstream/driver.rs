@@ -602,8 +602,8 @@ impl Host for Driver<'_> {
         self.subscriptions.disk_times.is_stalled(Instant::now())
     }
 
-    fn has_stalling_route(&self, server_id: &str) -> bool {
-        self.publisher.server().links.has_stalling_route(server_id)
+    fn routes(&self, system_account: &str) -> Vec<jetstream::shard::Route> {
+        self.publisher.server().links.routes(system_account)
     }
 
     fn report_foreign_server(&mut self, server_id: &str) {

@@ -99,7 +99,7 @@ fn hear_extension(group: &mut Group, kind: ExtensionKind, from: usize, term: u64
     let message = Extension { kind, from: id(from), term: Term(term), id: from as u64, index };
     let reply = Inbox(Bytes::from_static(b"peer"));
     let shard = Liveness::new(message.id);
-    shard.set_last_seen(Some(group.now));
+    shard.record_heartbeat(group.now);
     group.step(0, Input::Message(Incoming::Extension { message, reply, shard: Some(shard) }));
 }
 

@@ -103,11 +103,8 @@ fn has_interest(account: &str, subjects: &[String], cx: &ClusterContext<'_>) -> 
 
 /// The other servers of this cluster that take such questions, which a Go server does not.
 fn answering_peers(cx: &ClusterContext<'_>) -> Vec<PeerId> {
-    let answers = |peer: &PeerId| {
-        *peer != cx.own
-            && cx.nodes.takes_work(*peer)
-            && cx.out.reaches(&cx.settings.system_account, subject(*peer).as_bytes())
-    };
+    let answers =
+        |peer: &PeerId| *peer != cx.own && cx.nodes.takes_work(*peer) && cx.has_extensions(*peer);
     let near = cx.nodes.iter().filter(|(_, node)| node.cluster == cx.settings.cluster);
     near.map(|(peer, _)| peer).filter(answers).collect()
 }

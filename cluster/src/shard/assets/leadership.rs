@@ -6,11 +6,9 @@
 
 use super::Assets;
 use crate::meta::nodes::peer_id;
-use crate::meta::placement::shuffle;
 use crate::raft::types::PeerId;
 use crate::raft::{Raft, State, Time};
 use crate::shard::context::Services;
-use crate::shard::meta::broken_routes::missed_servers;
 use crate::shard::{ClusterContext, Settings, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::Placement;
@@ -44,14 +42,10 @@ const COUNT_INTERVAL: Time = Time::from_millis(250);
 const FIRST_TRANSFERS: usize = if cfg!(test) { 8 } else { 256 };
 const TRANSFERS_PER_TICK: usize = if cfg!(test) { 2 } else { 32 };
 
-/// The entries by which a healthy follower of a busy group may be behind.
-const USUAL_LAG: u64 = 8;
-
 /// How long a lame duck expects successors. The members that it counts on may be gone unnoticed.
 const MAX_SUCCESSION: Time = Time::from_secs(1);
 
-/// How long a route must have been known as broken before each round of transfers. A report of a
-/// stalled disk outlasts the stall by less.
+/// How long a route must have been known as broken before each round of transfers.
 const BROKEN_ROUTE_INTERVAL: Time = Time::from_millis(2_500);
 /// The time between two such transfers of one group. Its successor may be an observer, or behind.
 const BROKEN_ROUTE_RETRY: Time = Time::from_secs(20);
@@ -288,8 +282,8 @@ impl Leadership {
         led.sort_by_cached_key(|id| !assets.replicas().has_clients(*id, cx.time));
 
         let with_successor = |id| {
-            let peer = best_successor(id, assets, cx)?;
-            (cx.nodes.is_online(peer) && !is_unfit(peer, id, assets, cx)).then_some((id, peer))
+            let best = *assets.replicas().successors(id, cx).first()?;
+            best.can_serve().then_some((id, best.peer))
         };
         let transfers: Vec<_> =
             led.into_iter().filter_map(with_successor).take(FIRST_TRANSFERS).collect();
@@ -330,15 +324,10 @@ impl Leadership {
             let is_free = group.leads.is_some()
                 && !balancing.transferred.contains(&id)
                 && assets.migrations().status(id).is_none();
-            for replica in raft.replicas().iter().filter(|r| raft.members().peers.contains(&r.peer))
-            {
-                let (count, candidates) = surplus.entry(replica.peer).or_default();
+            for successor in assets.replicas().successors(id, cx) {
+                let (count, candidates) = surplus.entry(successor.peer).or_default();
                 *count += 1;
-                let is_current = replica.lag == 0 && now < replica.last_seen + Time::from_secs(2);
-                let suits = cx.nodes.is_online(replica.peer)
-                    && !is_unfit(replica.peer, id, assets, cx)
-                    && !strands_workers(replica.peer, id, assets, cx);
-                if is_free && is_current && suits {
+                if is_free && successor.is_seamless() {
                     candidates.push(id);
                 }
             }
@@ -383,10 +372,11 @@ impl Leadership {
 /// Whether this server is impaired because it misses another of its cluster, or their route keeps
 /// stalling. A stalled disk is left to RAFT, which compares it with those of the followers.
 fn has_broken_route(cx: &ClusterContext<'_>) -> bool {
-    let is_near = |peer| cx.nodes.get(peer).is_none_or(|node| node.cluster == cx.settings.cluster);
-    cx.nodes.is_impaired(cx.own)
-        && !cx.out.has_stalled_disk()
-        && (cx.shards.shared().stalling.get() > 0 || missed_servers(cx).into_iter().any(is_near))
+    let Some(own) = cx.nodes.get(cx.own) else { return false };
+    let is_near =
+        |peer: &PeerId| cx.nodes.get(*peer).is_none_or(|node| node.cluster == cx.settings.cluster);
+    !cx.out.has_stalled_disk()
+        && (own.has_stalling_route || (own.is_cut_off && own.status.missing.iter().any(is_near)))
 }
 
 /// Whether this server has handed a group over whose successor can be elected, but has committed
@@ -412,25 +402,20 @@ pub(crate) fn requested_successor(
     id: GroupId,
     placement: &Placement,
     assets: &Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &ClusterContext<'_>,
 ) -> Result<PeerId, ApiError> {
-    let mut peers = cx.groups.raft(id).map(|raft| raft.members().peers.clone()).unwrap_or_default();
     let refuse = |text: String| ErrorKind::ClusterNoPeers.with(text);
     if !placement.preferred.is_empty() {
         let (name, peer) = (&placement.preferred, peer_id(&placement.preferred));
         return if peer == cx.own {
             Err(refuse(format!("preferred server {name:?} is already leader")))
-        } else if peers.contains(&peer) {
+        } else if cx.groups.peers(id).contains(&peer) {
             Ok(peer)
         } else {
             Err(refuse(format!("preferred server {name:?} not known")))
         };
     }
 
-    shuffle(&mut peers, cx.random);
-    peers.sort_by_key(|peer| {
-        (is_unfit(*peer, id, assets, cx), strands_workers(*peer, id, assets, cx))
-    });
     let suits = |peer: &PeerId| {
         cx.nodes.get(*peer).is_some_and(|node| {
             node.online
@@ -438,52 +423,8 @@ pub(crate) fn requested_successor(
                 && placement.tags.iter().all(|tag| node.tags.contains(&tag.to_lowercase()))
         })
     };
-    let found = peers.into_iter().filter(|peer| *peer != cx.own).find(suits);
+    let found = assets.replicas().successors(id, cx).into_iter().map(|it| it.peer).find(suits);
     found.ok_or_else(|| refuse("no replacement peer connected".to_owned()))
-}
-
-/// Whether the group is a consumer's and the peer a Go server. When such a leader steps down or
-/// stops in its turn, workers can wait for missed heartbeats.
-fn strands_workers(peer: PeerId, id: GroupId, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
-    cx.nodes.is_go(peer) && assets.replicas().consumer(id).is_some()
-}
-
-/// Whether a peer may be unable to serve as a group's leader, even if its log is current.
-fn is_unfit(peer: PeerId, id: GroupId, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
-    cx.nodes.is_impaired(peer)
-        || cx.nodes.is_unwritable(peer)
-        || cannot_read(peer, id, assets, cx)
-        || assets.replicas().catch_up_lag(id, peer).is_some()
-}
-
-/// Whether a peer cannot read the stream that a group belongs to.
-fn cannot_read(peer: PeerId, id: GroupId, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
-    cx.nodes.has_unreadable(peer)
-        && assets.registry().get(id).is_some_and(|group| {
-            let stream = cx.meta.assignments().stream(&group.asset.account, &group.asset.stream);
-            stream.is_some_and(|it| cx.nodes.cannot_read(peer, &it.assignment.group))
-        })
-}
-
-/// The member that is best placed to lead a group next.
-pub(super) fn best_successor(
-    id: GroupId,
-    assets: &Assets,
-    cx: &mut ClusterContext<'_>,
-) -> Option<PeerId> {
-    let raft = cx.groups.raft(id)?;
-    let mut peers = raft.replicas();
-    peers.retain(|found| raft.members().peers.contains(&found.peer));
-    shuffle(&mut peers, cx.random);
-    // Leafnodes that extend the domain only observe the meta group; they are in other clusters.
-    let is_far = |peer| cx.nodes.get(peer).is_none_or(|node| node.cluster != cx.settings.cluster);
-    let best = peers.iter().min_by_key(|found| {
-        let peer = found.peer;
-        let is_last_choice = is_unfit(peer, id, assets, cx);
-        let is_second_choice = found.lag > USUAL_LAG || strands_workers(peer, id, assets, cx);
-        (!cx.nodes.is_online(peer), is_far(peer), is_last_choice, is_second_choice, found.lag)
-    });
-    best.map(|found| found.peer)
 }
 
 #[cfg(test)]

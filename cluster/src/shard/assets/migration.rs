@@ -218,7 +218,10 @@ impl Migrations {
             None => peer == cx.own || self.has_confirmed(id, peer, cx.time),
             Some(_) => local.is_none_or(|local| self.can_deliver(peer, &stream, local, cx)),
         };
-        let step = self.next_step(id, asset, (group, wanted), term, &has_messages, cx);
+        let successors: Vec<PeerId> =
+            replicas.successors(id, cx).iter().map(|it| it.peer).collect();
+        let step =
+            self.next_step(id, asset, (group, wanted), (term, &successors), &has_messages, cx);
         if step == MigrationAction::Done {
             return false;
         }
@@ -282,7 +285,7 @@ impl Migrations {
         id: GroupId,
         asset: &Asset,
         (group, replicas): (&Group, usize),
-        term: Term,
+        (term, successors): (Term, &[PeerId]),
         has_messages: &dyn Fn(PeerId) -> bool,
         cx: &ClusterContext<'_>,
     ) -> MigrationAction {
@@ -326,6 +329,7 @@ impl Migrations {
             group,
             replicas,
             members: &members,
+            successors,
             is_changing: raft.membership_change_in_progress(),
             is_adding: raft.pending_member().is_some(),
             has_snapshot: raft.log_start().index > Index(0),
@@ -536,8 +540,7 @@ impl Migrations {
         for peer in raft.members().peers.iter().filter(|peer| **peer != cx.own) {
             let mut subject = format!("{CHECK_PREFIX}{peer}");
             let mut body = &check;
-            if !cx.out.reaches(system, subject.as_bytes()) {
-                let Some(node) = cx.nodes.get(*peer) else { continue };
+            if let Some(node) = cx.nodes.get(*peer).filter(|node| node.is_go()) {
                 let endpoint = if raftz.is_some() { "RAFTZ" } else { "HEALTHZ" };
                 subject = format!("$SYS.REQ.SERVER.{}.{endpoint}", node.server_id);
                 body = raftz.as_ref().unwrap_or(&check);
@@ -648,11 +651,8 @@ fn evict(
 }
 
 /// Whether a server is a Go server of version 2.15 or later.
-pub(crate) fn is_new_go_server(peer: PeerId, cx: &mut ClusterContext<'_>) -> bool {
-    let subject = format!("{CHECK_PREFIX}{peer}");
-    peer != cx.own
-        && !cx.nodes.is_old(peer)
-        && !cx.out.reaches(&cx.settings.system_account, subject.as_bytes())
+pub(crate) fn is_new_go_server(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
+    peer != cx.own && cx.nodes.is_go(peer) && !cx.nodes.is_old(peer)
 }
 
 /// Replies to a leader's check, if the local replica is complete.

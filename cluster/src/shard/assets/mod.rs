@@ -311,8 +311,8 @@ impl Assets {
         Ok(())
     }
 
-    /// Transfers leadership of a group, if this server leads it. Without a `successor`, prefers a
-    /// member that is online, and so not in lame duck mode.
+    /// Transfers leadership of a group, if this server leads it. Without a `successor`, chooses the
+    /// best-ranked member.
     pub(crate) fn transfer(
         &mut self,
         id: GroupId,
@@ -320,8 +320,9 @@ impl Assets {
         cx: &mut ClusterContext<'_>,
     ) {
         if cx.groups.raft(id).is_some() {
-            let best = leadership::best_successor(id, self, cx);
-            self.replicas.hand_over(id, successor.or(best), cx);
+            let best = || self.replicas.successors(id, cx).first().map(|it| it.peer);
+            let successor = successor.or_else(best);
+            self.replicas.hand_over(id, successor, cx);
         }
     }
 

@@ -239,7 +239,6 @@ pub(crate) fn propose_move(
 #[cfg(test)]
 mod tests {
     use crate::shard::Settings;
-    use crate::shard::meta::membership::IMPAIRED_SUBJECT;
     use crate::shard::tests::script::{SECOND, numbers, text};
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
     use serde_json::json;
@@ -250,9 +249,8 @@ mod tests {
         let watcher = |name: &str| json!({ "name": name, "ack_policy": "none", "num_replicas": 1, "inactive_threshold": 600 * SECOND });
         cluster.add_consumer(watcher("w"));
         let host = cluster.leader("S.w");
-        let peer = crate::meta::nodes::peer_id(&format!("s{host}"));
+        cluster.transit().stalled_disks.insert(host);
         for n in 0..12 {
-            cluster.drive_all(host, |_, _, out| out.send_system(IMPAIRED_SUBJECT, &peer.0));
             cluster.seconds(1);
             cluster.add_consumer(watcher(&format!("w{n}")));
             assert_ne!(cluster.leader(&format!("S.w{n}")), host);

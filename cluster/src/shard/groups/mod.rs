@@ -170,11 +170,6 @@ pub(crate) struct Groups {
     due: BTreeSet<(Time, GroupId)>,
     logs_due: BTreeSet<(Timestamp, GroupId)>,
     failed: FailedLogs,
-    /// Leaders whose inboxes this server has seen interest in, by account, each with one of its
-    /// groups.
-    reachable: BTreeMap<(PeerId, Arc<str>), GroupId>,
-    /// A group has changed its leader or its account since `reachable` was made.
-    has_new_leader: bool,
     /// See [`Groups::take_active`].
     active: BTreeSet<GroupId>,
     work: WorkQueue,
@@ -360,67 +355,13 @@ impl Groups {
         std::mem::take(&mut self.active)
     }
 
-    /// Whether [`Groups::notice_lost_leaders`] has nothing to do. Looks at one group of each
-    /// leader.
-    pub(crate) fn reaches_leaders(&self, out: &dyn Host) -> bool {
-        !self.has_new_leader
-            && self.reachable.iter().all(|((_, account), id)| {
-                let inbox = self.raft(*id).and_then(Raft::leader_inbox);
-                inbox.is_some_and(|(_, inbox)| out.reaches(account, &inbox.0))
-            })
-    }
-
-    /// Lets the followers of a server campaign whose interest has ended with its last link.
-    pub(crate) fn notice_lost_leaders(&mut self, now: Time, out: &mut dyn Host) {
-        for (id, leader) in self.find_lost_leaders(out) {
-            self.leader_lost(id, leader, now, out);
+    /// Lets the followers of a server campaign, because that server has become unreachable.
+    pub(crate) fn server_lost(&mut self, server: PeerId, now: Time, out: &mut dyn Host) {
+        self.partners.server_lost(server);
+        let follows = |id: &GroupId| self.raft(*id).and_then(Raft::leader) == Some(server);
+        for id in self.awake().filter(follows).collect::<Vec<_>>() {
+            self.step(id, Input::Unreachable(server), now, out);
         }
-    }
-
-    /// Tells a group that its leader cannot be reached.
-    pub(crate) fn leader_lost(
-        &mut self,
-        id: GroupId,
-        leader: PeerId,
-        now: Time,
-        out: &mut dyn Host,
-    ) {
-        self.step(id, Input::Unreachable(leader), now, out);
-    }
-
-    /// The groups whose leaders were reachable at the last call, and are not now.
-    pub(crate) fn find_lost_leaders(&mut self, out: &dyn Host) -> Vec<(GroupId, PeerId)> {
-        let mut seen = BTreeMap::new();
-        let mut lost = BTreeSet::new();
-        self.has_new_leader = false;
-        let awake = || self.awake().filter_map(|id| self.groups.get_key_value(&id));
-        // A leader whose groups are all quiescent stays known: it may be killed right after one has
-        // woken.
-        let known = self.reachable.values().filter_map(|id| self.groups.get_key_value(id));
-        for (id, group) in known.chain(awake()) {
-            let Some((leader, inbox)) = group.raft.leader_inbox() else { continue };
-            // Each account counts for itself: a wildcard subscription of a client looks like a
-            // leader's inbox.
-            let leader = (leader, group.transport.account().clone());
-            if seen.contains_key(&leader) {
-                continue;
-            }
-            if out.reaches(&leader.1, &inbox.0) {
-                seen.insert(leader, *id);
-            } else if self.reachable.contains_key(&leader) {
-                lost.insert(leader);
-            }
-        }
-
-        let mut orphaned = Vec::new();
-        for (leader, account) in lost.iter().filter(|leader| !seen.contains_key(leader)) {
-            let led = awake().filter(|(_, group)| {
-                group.raft.leader() == Some(*leader) && group.transport.account() == account
-            });
-            orphaned.extend(led.map(|(id, _)| (*id, *leader)));
-        }
-        self.reachable = seen;
-        orphaned
     }
 
     /// The groups that have timers: all that are open, not quiescent, and not waiting for their
@@ -587,7 +528,6 @@ impl Groups {
             unopened.account = account.into();
         } else if let Some(group) = self.groups.get_mut(&id) {
             group.transport.move_to(account, out);
-            self.has_new_leader = true;
             self.call(id, now, out, |raft, effects| raft.transport_changed(now, effects));
         }
     }
@@ -769,7 +709,7 @@ impl Groups {
         if let Incoming::Extension { message, shard, .. } = &mut message
             && matches!(message.kind, ExtensionKind::Quiesce | ExtensionKind::Quiesced)
         {
-            *shard = self.partners.named(message.id, now);
+            *shard = self.partners.named(message.id, message.from, now);
         }
 
         let is_entry = match &message {
@@ -1083,10 +1023,7 @@ impl Groups {
                 group.transport.set_leads(false, out);
                 GroupEvent::Follows
             }
-            Event::Leader(leader) => {
-                self.has_new_leader = true;
-                GroupEvent::Leader(leader)
-            }
+            Event::Leader(leader) => GroupEvent::Leader(leader),
             Event::Unsubscribe(inbox) => return group.transport.unsubscribe(&inbox, out),
             Event::Removed => GroupEvent::Removed,
             Event::Notice(notice) => GroupEvent::Notice(group.transport.name().to_owned(), notice),

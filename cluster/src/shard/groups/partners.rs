@@ -15,6 +15,7 @@
 //!
 //! Invariant: a partner's digests are those of its groups.
 
+use crate::raft::types::PeerId;
 use crate::raft::{Liveness, Parameters, Time};
 use bytes::BufMut;
 use jetstream::shard::{ClientId, GroupId, Host, Outgoing};
@@ -24,7 +25,7 @@ pub(crate) const PREFIX: &str = "$JSC.BEAT.";
 const DIGESTS: usize = 64;
 /// How often a difference must repeat itself.
 const REPEATS: u8 = 2;
-/// A closed connection is noticed so many times sooner than a missing heartbeat.
+/// How often in a heartbeat interval the partners' silence is checked.
 const CHECKS_PER_HEARTBEAT: u32 = 4;
 
 /// Why a group that has no timers is looked at. The later kind is the stronger.
@@ -37,6 +38,7 @@ pub(crate) enum Suspicion {
 }
 
 struct Partner {
+    server: PeerId,
     liveness: Liveness,
     /// The groups shared with this partner, each with the hash of its name and last entry.
     groups: BTreeMap<GroupId, u64>,
@@ -89,11 +91,12 @@ impl Partners {
     /// The partner that a group's message names; `None` while it is lost. A new one is forgotten at
     /// the next check unless it gets a group. Only heartbeats keep it alive: a group's messages may
     /// travel in a tenant's account.
-    pub(super) fn named(&mut self, id: u64, now: Time) -> Option<Liveness> {
+    pub(super) fn named(&mut self, id: u64, server: PeerId, now: Time) -> Option<Liveness> {
         let partner = self.partners.entry(id).or_insert_with(|| {
             let liveness = Liveness::new(id);
-            liveness.set_last_seen(Some(now));
+            liveness.record_heartbeat(now);
             Partner {
+                server,
                 liveness,
                 groups: BTreeMap::new(),
                 digests: [0; DIGESTS],
@@ -120,7 +123,7 @@ impl Partners {
         let Some(partner) = self.partners.get_mut(&u64::from_le_bytes(*id)) else { return };
         let (digests, []) = digests.as_chunks::<4>() else { return };
 
-        partner.liveness.set_last_seen(Some(now));
+        partner.liveness.record_heartbeat(now);
         partner.is_lost = false;
 
         let mut differing = 0_u64;
@@ -169,10 +172,8 @@ impl Partners {
 
         self.partners.retain(|_, partner| !partner.groups.is_empty());
         for (id, partner) in &mut self.partners {
-            let to = subject(*id);
-            if !out.reaches(account, to.as_bytes()) {
-                partner.liveness.set_last_seen(None);
-            } else if beats {
+            if beats {
+                let to = subject(*id);
                 let mut payload = self.own.to_le_bytes().to_vec();
                 partner.digests.iter().for_each(|digest| payload.put_u32_le(*digest));
                 out.send(account, ClientId::API, Outgoing::to_peer(to.as_bytes(), &payload));
@@ -182,6 +183,15 @@ impl Partners {
             if is_lost && !std::mem::replace(&mut partner.is_lost, true) {
                 self.suspects.extend(partner.groups.keys().map(|id| (*id, Suspicion::Orphaned)));
             }
+        }
+    }
+
+    /// Suspects the groups that are shared with a server which has become unreachable.
+    pub(super) fn server_lost(&mut self, server: PeerId) {
+        for partner in self.partners.values_mut().filter(|partner| partner.server == server) {
+            partner.liveness.disconnect();
+            partner.is_lost = true;
+            self.suspects.extend(partner.groups.keys().map(|id| (*id, Suspicion::Orphaned)));
         }
     }
 
@@ -214,7 +224,7 @@ mod tests {
     #[test]
     fn only_a_difference_that_lasts_wakes_and_only_the_groups_of_its_digest() {
         let (mut partners, [a, b, c]) = (Partners::new(1), [5, 1 << 32 | 6, 1 << 32 | 7]);
-        partners.named(2, Time::ZERO);
+        partners.named(2, PeerId([2; 8]), Time::ZERO);
         for (id, hash) in [(1, 9), (1, a), (2, b), (3, c)] {
             partners.set(2, GroupId::new(id), Some(hash));
         }

@@ -1,88 +1,100 @@
 //! Finds two servers that both run, and have no route to each other.
 //!
-//! Neither can tell that from the other's death. So each reports whom it misses, and a third server
-//! that hears both reports them as impaired. Work then goes to servers that every client reaches.
+//! Neither can tell that from the other's death. So the status of each says whom it misses, and a
+//! third server that hears both says that they are cut off. Work then goes to servers that every
+//! client reaches.
 //!
-//! A server without JetStream reports nothing, but has clients too. The third server asks it for its
+//! A server without JetStream sends no status, but has clients too. The third server asks it for its
 //! statistics, which prove that it runs.
-//!
-//! ```text
-//! $JSC.MISSING:  peer id of the sender · the peer ids that it misses
-//! ```
 //!
 //! Invariant: a server that is merely down impairs no other.
 
-use super::membership::{is_missing, report_impaired};
-use crate::meta::nodes::Node;
+use super::membership::is_missing;
+use crate::meta::nodes::{Node, peer_id};
+use crate::meta::status::VALID_FOR;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
-use std::collections::BTreeMap;
+use jetstream::shard::Route;
+use std::collections::{BTreeMap, BTreeSet};
 
-pub(crate) const SUBJECT: &str = "$JSC.MISSING";
-/// The time between two reports of a server, and for how long each counts.
-const INTERVAL: Time = Time::from_secs(1);
-const VALID_FOR: Time = Time::from_millis(1_500);
+/// How long a server must be out of reach before it is missed: routes do not all come up at once.
+const MISSED_AFTER: Time = Time::from_millis(1_500);
 /// For how long after its last statistics a server without JetStream is missed, unless others reach
 /// it. Nothing says that such a server has gone for good.
 const MISSED_FOR: Time = Time::from_secs(300);
 
 /// Finds pairs of running servers that have no route to each other.
 #[derive(Default)]
-pub(crate) struct BrokenRoutes {
-    due: Time,
-    /// The servers that this one missed at its last look.
-    missing: Vec<PeerId>,
-    /// When a member last said that it misses another server.
-    reports: BTreeMap<(PeerId, PeerId), Time>,
+pub(super) struct BrokenRoutes {
+    /// Since when each server has been out of reach.
+    unreached_since: BTreeMap<PeerId, Time>,
+    /// Since when another server has been missing each server without JetStream.
+    doubted_since: BTreeMap<PeerId, Time>,
 }
 
 impl BrokenRoutes {
-    /// Reports the servers that were missing twice in a row: routes do not all come up at once.
-    pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
-        self.reports.retain(|_, at| cx.time < *at + VALID_FOR);
-        if cx.time < self.due {
-            return;
+    /// Returns [`Status::missing`](crate::meta::status::Status::missing).
+    pub(super) fn missing(
+        &mut self,
+        routes: &[Route],
+        cx: &ClusterContext<'_>,
+    ) -> BTreeSet<PeerId> {
+        let members = cx.meta_members().iter().copied().filter(|peer| is_missing(*peer, cx));
+        let members = members.filter(|peer| !cx.nodes.get(*peer).is_some_and(lacks_jetstream));
+        let mut unreached: BTreeSet<PeerId> = members.chain(missed_without_jetstream(cx)).collect();
+        // The route to a server that has restarted comes before that server's statistics.
+        for route in routes.iter().filter(|route| route.is_responsive) {
+            unreached.remove(&peer_id(&route.server_name));
         }
-        self.due = cx.time + INTERVAL;
 
-        let mut lasting = std::mem::replace(&mut self.missing, missed_servers(cx));
-        lasting.retain(|peer| self.missing.contains(peer));
-        if !lasting.is_empty() {
-            let report: Vec<u8> = [cx.own].iter().chain(&lasting).flat_map(|peer| peer.0).collect();
-            cx.out.send_system(SUBJECT, &report);
-        }
+        keep_first_times(&mut self.unreached_since, &unreached, cx.time);
+        let lasting = self.unreached_since.iter().filter(|(_, at)| **at + MISSED_AFTER <= cx.time);
+        lasting.map(|(peer, _)| *peer).collect()
     }
 
-    /// Takes a report. Only what it says of other members of the meta group counts, and of servers
-    /// without JetStream in its sender's cluster.
-    pub(crate) fn received(&mut self, report: &[u8], cx: &mut ClusterContext<'_>) {
-        let mut peers = report.as_chunks().0.iter().copied().map(PeerId);
-        let Some(sender) = peers.next().filter(|peer| is_other_member(*peer, cx)) else { return };
-
-        let mut is_broken = false;
-        for missed in peers {
-            if let Some(node) = cx.nodes.get(missed).filter(|node| lacks_jetstream(node)) {
-                if node.online && cx.nodes.get(sender).is_some_and(|it| it.cluster == node.cluster)
-                {
-                    let asked = self.reports.insert((sender, missed), cx.time);
-                    is_broken |= asked.is_some_and(|at| at <= node.seen);
-                    // Without a reply subject, it publishes them as it does by itself.
-                    cx.out.send_system(&node.statsz_subject(), b"");
+    /// Returns [`Status::cut_off`](crate::meta::status::Status::cut_off). Only what other members
+    /// of the meta group say counts: of each other, and of their clusters' servers without JetStream.
+    pub(super) fn cut_off(&mut self, cx: &mut ClusterContext<'_>) -> BTreeSet<PeerId> {
+        let members = cx.shards.meta_members(cx.meta, cx.groups);
+        let is_other_member = |peer: PeerId| peer != cx.own && members.contains(&peer);
+        let mut cut_off = BTreeSet::new();
+        let mut doubted = BTreeSet::new();
+        for (peer, node) in cx.nodes.iter().filter(|(peer, _)| is_other_member(*peer)) {
+            for missed in node.status.missing.iter().copied() {
+                let Some(other) = cx.nodes.get(missed).filter(|it| it.is_reachable) else {
+                    continue;
+                };
+                let runs = if !lacks_jetstream(other) {
+                    is_other_member(missed) && other.status.missing.contains(&peer)
+                } else if other.online && other.cluster == node.cluster {
+                    doubted.insert(missed);
+                    self.doubted_since.get(&missed).is_some_and(|since| *since <= other.seen)
+                        && cx.time < other.seen + VALID_FOR
+                } else {
+                    false
+                };
+                if runs {
+                    cut_off.insert(peer);
                 }
-            } else if is_other_member(missed, cx) {
-                is_broken |= self.reports.contains_key(&(missed, sender));
-                self.reports.insert((sender, missed), cx.time);
             }
         }
-        if is_broken {
-            report_impaired(sender, cx);
+
+        keep_first_times(&mut self.doubted_since, &doubted, cx.time);
+        // A server sends its statistics once a second at most, however often it is asked.
+        for node in doubted.iter().filter_map(|peer| cx.nodes.get(*peer)) {
+            cx.out.send_system(&node.statsz_subject(), b"");
         }
+        cut_off
     }
 }
 
-fn is_other_member(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
-    peer != cx.own && cx.meta_members().contains(&peer)
+/// Makes `since` say from when on each of the `peers` has been among them without a break.
+fn keep_first_times(since: &mut BTreeMap<PeerId, Time>, peers: &BTreeSet<PeerId>, now: Time) {
+    since.retain(|peer, _| peers.contains(peer));
+    for peer in peers {
+        since.entry(*peer).or_insert(now);
+    }
 }
 
 /// Whether a server's statistics say that it has no JetStream. It may still be a member of the meta
@@ -91,24 +103,13 @@ fn lacks_jetstream(node: &Node) -> bool {
     node.reports > 0 && !node.jetstream
 }
 
-/// The servers whose clients cannot reach this one, if they run.
-pub(crate) fn missed_servers(cx: &ClusterContext<'_>) -> Vec<PeerId> {
-    let mut missed = missed_without_jetstream(cx);
-    // One whose interest has never come, as under the permissions of a route, stays online.
-    missed.retain(|peer| !cx.nodes.is_online(*peer));
-    let members = cx.meta_members().iter().copied().filter(|peer| is_missing(*peer, cx));
-    missed.extend(members.filter(|peer| !cx.nodes.get(*peer).is_some_and(lacks_jetstream)));
-    missed
-}
-
 /// The servers of this cluster that have no JetStream, and to which the route has closed.
-pub(crate) fn missed_without_jetstream(cx: &ClusterContext<'_>) -> Vec<PeerId> {
-    let system = &cx.settings.system_account;
+fn missed_without_jetstream(cx: &ClusterContext<'_>) -> Vec<PeerId> {
     let missed = cx.nodes.iter().filter(|(_, node)| {
         lacks_jetstream(node)
             && node.cluster == cx.settings.cluster
             && (cx.time < node.seen + MISSED_FOR || cx.nodes.is_impaired(cx.own))
-            && !cx.out.reaches(system, node.statsz_subject().as_bytes())
+            && !node.is_reachable
     });
     missed.map(|(peer, _)| peer).collect()
 }

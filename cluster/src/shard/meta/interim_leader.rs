@@ -32,8 +32,8 @@ pub(super) fn tick(leadership: &Leadership, assets: &mut Assets, cx: &mut Cluste
             });
         }
     } else if cx.meta.leads() {
-        let mut followers = raft.replicas();
-        followers.retain(|it| cx.time < it.last_seen + cx.settings.raft.silence());
+        let mut followers = assets.replicas().successors(id, cx);
+        followers.retain(|it| !it.is_absent);
         if !followers.is_empty() && followers.iter().all(|it| it.lag == 0) {
             // A leafnode of another cluster declines, and the hub's servers then campaign.
             let successor = followers.iter().find(|it| is_local_peer(it.peer, cx) == Some(false));

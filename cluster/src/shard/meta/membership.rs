@@ -3,30 +3,24 @@
 //! Invariant: a server of another domain is never known, and one whose connection has closed is
 //! offline from the next tick on.
 
-use super::broken_routes::BrokenRoutes;
 use super::directories::DirectoryCheck;
 use super::foreign_cluster::has_only_local_members;
 use super::identity::Names;
 use super::lost_watchers::LostWatchers;
-use super::stalling_routes::StallingRoutes;
-use crate::meta::nodes::{Node, Nodes, peer_id};
+use super::status::StatusReporter;
+use super::unreadable_replicas;
+use crate::meta::nodes::{Link, Node, Nodes, peer_id};
 use crate::raft::types::{Index, PeerId};
 use crate::raft::{Raft, Replica, Time};
 use crate::shard::ClusterContext;
 use jetstream::disk::Durability;
-use jetstream::shard::Level;
+use jetstream::shard::{Level, Route};
 use parking_lot::Mutex;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The subject on which a server's peer id is repeated while it [is impaired](Nodes::is_impaired).
-pub(crate) const IMPAIRED_SUBJECT: &str = "$JSC.IMPAIRED";
-/// The subject on which a server repeats its peer id while it [refills](Nodes::is_refilling).
-pub(crate) const REFILLING_SUBJECT: &str = "$JSC.REFILLING";
-/// The subject on which a server repeats its peer id while its disk refuses writes.
-pub(crate) const UNWRITABLE_SUBJECT: &str = "$JSC.UNWRITABLE";
 /// The meta leader marks a member offline that has not answered heartbeats for this long.
 const UNRESPONSIVE: Time = Time::from_secs(4);
 /// How long a server with an empty or damaged log keeps asking a newly seen server for its state.
@@ -42,9 +36,6 @@ const NOT_EXTENDED_FILE: &str = "not-extended";
 pub(crate) struct Servers {
     /// New members of the meta group that have not published their statistics yet.
     newcomers: BTreeSet<PeerId>,
-    /// Servers whose subscriptions have been seen. When these vanish, the connection to the server
-    /// has closed.
-    connected: BTreeSet<PeerId>,
     /// When to log next why there is no meta leader.
     next_report: Option<Time>,
     /// Until when to keep asking a newly seen server, whose RAFT groups may not have subscribed
@@ -56,8 +47,7 @@ pub(crate) struct Servers {
     directories: DirectoryCheck,
     not_extended_file: Hint,
     has_own_group: bool,
-    broken_routes: BrokenRoutes,
-    stalling_routes: StallingRoutes,
+    status: StatusReporter,
     lost_watchers: LostWatchers,
 }
 
@@ -146,14 +136,6 @@ impl Servers {
         self.newcomers.insert(peer);
     }
 
-    pub(crate) fn broken_routes_mut(&mut self) -> &mut BrokenRoutes {
-        &mut self.broken_routes
-    }
-
-    pub(crate) fn stalling_routes_mut(&mut self) -> &mut StallingRoutes {
-        &mut self.stalling_routes
-    }
-
     pub(crate) fn remember_extension(&mut self, extends: bool, cx: &mut ClusterContext<'_>) {
         let path = cx.logs_dir().join(NOT_EXTENDED_FILE);
         // Without the file the next start waits for its leafnode connection, as the first one did.
@@ -189,21 +171,38 @@ impl Servers {
             return name_conflict(&node, cx).map(ServerEvent::Namesake);
         }
 
-        let before = cx.nodes.get(peer).map(|known| known.server_id.clone());
+        let known = cx.nodes.get(peer).filter(|known| known.server_id == node.server_id);
+        let has_started = known.is_none();
+        let has_new_link = !known.is_some_and(|known| known.is_reachable);
         let has_jetstream = node.jetstream;
-        let has_started = before.as_ref() != Some(&node.server_id);
         let is_refused = node.is_refused();
         if is_refused && has_started && node.domain == *domain {
             cx.out.log(Level::Error, &format!("JetStream cluster {}", refusal(&node.name)));
         }
-        if !cx.nodes.update(node) || !has_jetstream || is_refused {
+
+        let system = &cx.settings.system_account;
+        let routes = if has_new_link { cx.out.routes(system) } else { Vec::new() };
+        if has_started {
+            // The server may have restarted since the last tick.
+            check_link(peer, &routes, cx);
+        }
+        if !cx.nodes.update(node) {
+            return None;
+        }
+        if has_new_link && peer != cx.own {
+            // Nothing is lost if these statistics have outlived their link.
+            cx.nodes.set_link(peer, find_link(peer, &routes, cx), time);
+        }
+        if is_refused && has_started {
+            report_loss(peer, cx);
+        }
+        if !has_jetstream || is_refused {
             return None;
         }
 
         if has_started {
             // Its reply should come before its votes.
             self.directories.tick(cx);
-            self.connected.remove(&peer);
             self.inquire_until = time + INQUIRE_FOR;
             cx.with_raft(cx.meta.id(), |raft, time, effects| {
                 raft.admit(peer);
@@ -213,24 +212,15 @@ impl Servers {
         Some(ServerEvent::Seen { peer, has_started, is_newcomer: self.newcomers.remove(&peer) })
     }
 
-    pub(crate) fn tick(&mut self, is_observer: bool, cx: &mut ClusterContext<'_>) {
+    /// `is_full`: the disk reserve is released.
+    pub(crate) fn tick(&mut self, is_observer: bool, is_full: bool, cx: &mut ClusterContext<'_>) {
         if cx.time < self.inquire_until {
             cx.with_raft(cx.meta.id(), |raft, time, effects| raft.on_peer_connected(time, effects));
         }
-        if cx.out.has_stalled_disk() {
-            report_impaired(cx.own, cx);
-        }
-        if cx.shards.shared().refills.get() > 0 {
-            cx.nodes.mark_refilling(cx.own, cx.time);
-            cx.out.send_system(REFILLING_SUBJECT, &cx.own.0);
-        }
-        if cx.shards.shared().unwritable.get() > 0 {
-            cx.nodes.mark_unwritable(cx.own, cx.time);
-            cx.out.send_system(UNWRITABLE_SUBJECT, &cx.own.0);
-        }
-        self.check_presence(cx);
-        self.broken_routes.tick(cx);
-        self.stalling_routes.tick(cx);
+        let routes = cx.out.routes(&cx.settings.system_account);
+        check_presence(&routes, cx);
+        self.status.tick(is_full, &routes, cx);
+        unreadable_replicas::tick(cx);
         self.lost_watchers.tick(cx);
         self.directories.tick(cx);
 
@@ -256,25 +246,6 @@ impl Servers {
         }
     }
 
-    /// A server is offline when the connection to it is closed or suspect, or when it does not
-    /// answer the meta leader.
-    fn check_presence(&mut self, cx: &mut ClusterContext<'_>) {
-        let progress = cx.groups.raft(cx.meta.id()).map(|raft| raft.replicas()).unwrap_or_default();
-        let system = &cx.settings.system_account;
-        let connected = &mut self.connected;
-        cx.nodes.check(cx.own, cx.time, |peer, node| {
-            let is_reached = cx.out.reaches(system, node.statsz_subject().as_bytes());
-            if is_reached {
-                connected.insert(peer);
-            }
-            let last_seen =
-                progress.iter().find(|found| found.peer == peer).map(|found| found.last_seen);
-            (is_reached || !connected.contains(&peer))
-                && last_seen
-                    .is_none_or(|last_seen| cx.time < last_seen.max(node.seen) + UNRESPONSIVE)
-        });
-    }
-
     fn save_names(&mut self, cx: &mut ClusterContext<'_>) {
         let mut names = self.saved_names.updated(self.directories.known().clone(), cx);
         names.has_own_group = self.has_own_group;
@@ -296,16 +267,52 @@ fn refusal(names: &str) -> String {
     )
 }
 
-/// Tells all servers, this one too, that a server is impaired.
-pub(crate) fn report_impaired(peer: PeerId, cx: &mut ClusterContext<'_>) {
-    cx.nodes.mark_impaired(peer, cx.time);
-    cx.out.send_system(IMPAIRED_SUBJECT, &peer.0);
+/// A server is offline when the link to it is closed or suspect, or when it does not answer the
+/// meta leader.
+fn check_presence(routes: &[Route], cx: &mut ClusterContext<'_>) {
+    let peers: Vec<PeerId> = cx.nodes.iter().map(|(peer, _)| peer).collect();
+    peers.into_iter().for_each(|peer| check_link(peer, routes, cx));
+
+    let progress = cx.groups.raft(cx.meta.id()).map(|raft| raft.replicas()).unwrap_or_default();
+    cx.nodes.check(cx.own, cx.time, |peer, node| {
+        let follower = progress.iter().find(|found| found.peer == peer);
+        follower.is_none_or(|it| cx.time < it.last_seen.max(node.seen) + UNRESPONSIVE)
+    });
+}
+
+/// Records whether another server is reachable, and tells the groups when that ends.
+fn check_link(peer: PeerId, routes: &[Route], cx: &mut ClusterContext<'_>) {
+    if peer != cx.own && cx.nodes.set_link(peer, find_link(peer, routes, cx), cx.time) {
+        report_loss(peer, cx);
+    }
+}
+
+/// The kind of responsive link that leads to a server's process.
+///
+/// A gateway or leafnode connection does not list the servers behind it. But for as long as it
+/// leads to a process, it announces that process's own address, which has the random server id.
+/// Only that exact subject counts, so no wildcard subscriber is taken for a server.
+fn find_link(peer: PeerId, routes: &[Route], cx: &ClusterContext<'_>) -> Option<Link> {
+    let node = cx.nodes.get(peer)?;
+    if let Some(route) = routes.iter().find(|route| route.server_id == node.server_id) {
+        return route.is_responsive.then_some(Link::Route);
+    }
+    let address = node.statsz_subject();
+    let is_announced = cx.out.has_literal_interest(&cx.settings.system_account, address.as_bytes());
+    is_announced.then_some(Link::Indirect)
+}
+
+/// Lets the followers of a server campaign at once, on all shards.
+fn report_loss(peer: PeerId, cx: &mut ClusterContext<'_>) {
+    cx.share_meta_state();
+    cx.groups.server_lost(peer, cx.time, cx.out);
+    cx.shards.command_all(move |_, cx| cx.groups.server_lost(peer, cx.time, cx.out));
 }
 
 /// Whether a server is down or out of reach. One of ours in lame duck mode is neither.
 pub(crate) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
-    let is_running_go = cx.nodes.get(peer).is_some_and(|node| node.is_go() && node.online);
-    peer != cx.own && !is_running_go && !cx.has_extensions(peer)
+    let runs = |node: &Node| node.online || (node.is_reachable && node.is_ours());
+    peer != cx.own && !cx.nodes.get(peer).is_some_and(runs)
 }
 
 /// Whether a server is an online member of the meta group whose statistics have arrived.
@@ -328,10 +335,7 @@ pub(crate) fn expects_servers(cx: &ClusterContext<'_>) -> bool {
         return false;
     };
     let contact_lasts = 2 * cx.settings.raft.heartbeat;
-    let is_lame_duck = |node: &Node| {
-        node.has_left
-            && cx.out.reaches(&cx.settings.system_account, node.statsz_subject().as_bytes())
-    };
+    let is_lame_duck = |node: &Node| node.has_left && node.is_reachable;
     let is_arriving = |replica: &Replica| {
         let has_returned =
             |node: &Node| node.offline_since < replica.last_seen && !is_lame_duck(node);

@@ -9,7 +9,7 @@
 //!
 //! Invariant: the stream shards get the changes of the assignments in the order of the log.
 
-pub(crate) mod broken_routes;
+mod broken_routes;
 pub(crate) mod directories;
 pub(crate) mod evacuation_room;
 pub(crate) mod foreign_cluster;
@@ -24,10 +24,10 @@ pub(crate) mod move_queue;
 pub(crate) mod reconcile;
 pub(crate) mod results;
 pub(crate) mod snapshots;
-pub(crate) mod stalling_routes;
 pub(crate) mod start_time;
 pub(crate) mod state;
-pub(crate) mod unreadable_replicas;
+pub(crate) mod status;
+mod unreadable_replicas;
 
 use super::api::request::audit_deletion;
 use super::assets::changes::{ChangeQueue, Origin};
@@ -289,13 +289,14 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(super) fn tick_membership(&mut self, cx: &mut ClusterContext<'_>) {
+    /// `is_full`: the disk reserve is released.
+    pub(super) fn tick_membership(&mut self, is_full: bool, cx: &mut ClusterContext<'_>) {
         // The old log is deleted by another thread.
         if self.restarts_meta && cx.engine.files().exists(&cx.logs_dir().join(NAME)) == Ok(false) {
             self.restarts_meta = false;
             self.start_meta(cx);
         }
-        self.servers.tick(self.leadership.is_meta_observer(), cx);
+        self.servers.tick(self.leadership.is_meta_observer(), is_full, cx);
         interim_leader::tick(&self.leadership, &mut self.assets, cx);
     }
 

@@ -50,7 +50,7 @@ impl LeaderlessChanges {
 /// Whether a stream has a RAFT group, and no leader that listens for catch-up requests.
 pub(crate) fn is_leaderless(stream: &StreamAssignment, cx: &ClusterContext<'_>) -> bool {
     stream.group.is_replicated()
-        && !cx.out.reaches(&cx.settings.system_account, stream.sync.as_bytes())
+        && !cx.out.has_literal_interest(&cx.settings.system_account, stream.sync.as_bytes())
 }
 
 /// Starts the queued moves whose turn it is. Streams report their sizes under `inbox`.

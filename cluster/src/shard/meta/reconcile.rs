@@ -284,7 +284,7 @@ impl Reconciler {
 pub(crate) fn check_single_move(
     group: &Group,
     replicas: usize,
-    cx: &mut ClusterContext<'_>,
+    cx: &ClusterContext<'_>,
 ) -> Result<(), ApiError> {
     let mut peers = group.peers.iter().chain(group.target(0));
     if replicas == 1

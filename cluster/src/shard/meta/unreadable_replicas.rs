@@ -1,9 +1,9 @@
 //! Keeps a stream's consumers away from a replica that cannot read one of its blocks.
 //!
-//! Its server repeats a report to all. Replicated consumers change their leader and watchers move
+//! Its server's status names the stream. Replicated consumers change their leader and watchers move
 //! by themselves. The meta leader evacuates the other consumers that have no second replica.
 //!
-//! Invariant: a report moves no consumer of another stream, and none without its state.
+//! Invariant: an unreadable stream moves no consumer of another stream, and none without its state.
 
 use super::reconcile::propose_consumer_change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
@@ -11,38 +11,27 @@ use crate::meta::planner::Departure;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::watchers::{destinations, is_watcher_on};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
 
-pub(crate) const SUBJECT: &str = "$JSC.UNREADABLE";
 /// The consumers that leave one replica at a time. Each has a RAFT group meanwhile.
 const MAX_EVACUATING: usize = 32;
 
-#[derive(Serialize, Deserialize)]
-struct Report {
-    peer: [u8; 8],
-    account: String,
-    stream: String,
-}
+/// Evacuates the next consumers of each unreadable replica, if this server is the meta leader.
+pub(super) fn tick(cx: &mut ClusterContext<'_>) {
+    if !cx.meta.leads() {
+        return;
+    }
+    let mut replicas = Vec::new();
+    for (peer, node) in cx.nodes.iter() {
+        replicas.extend(node.status.unreadable.iter().map(|stream| (peer, stream.clone())));
+    }
 
-/// Tells all servers, this one too, that it cannot read a stream.
-pub(crate) fn report(account: &str, stream: &str, cx: &mut ClusterContext<'_>) {
-    let report = Report { peer: cx.own.0, account: account.to_owned(), stream: stream.to_owned() };
-    cx.out.send_system(SUBJECT, json!(report).to_string().as_bytes());
-}
-
-/// Takes a report. Only one about an assigned replica counts.
-pub(crate) fn received(payload: &[u8], cx: &mut ClusterContext<'_>) {
-    let Ok(report) = serde_json::from_slice::<Report>(payload) else { return };
-    let peer = PeerId(report.peer);
-    let assigned = cx.meta.assignments().stream(&report.account, &report.stream);
-    let Some(assigned) = assigned.filter(|it| it.assignment.group.has(peer)) else { return };
-    cx.nodes.mark_unreadable(peer, &assigned.assignment.group, cx.time);
-
-    if cx.meta.leads()
-        && let Ok(stream) = cx.meta.planned_stream(&report.account, &report.stream)
-    {
-        evacuate(&stream, peer, cx);
+    for (peer, unreadable) in replicas {
+        if let Ok(stream) = cx.meta.planned_stream(&unreadable.account, &unreadable.stream)
+            && stream.group.name == unreadable.group
+            && stream.group.has(peer)
+        {
+            evacuate(&stream, peer, cx);
+        }
     }
 }
 
@@ -67,7 +56,7 @@ fn evacuate(stream: &StreamAssignment, peer: PeerId, cx: &mut ClusterContext<'_>
         let group = cx.plan_without_loads(|planner| {
             planner.replace_consumer_peer(stream, &old, peer, Departure::Evacuate)
         });
-        // The planner may choose a Go server. The next report tries again.
+        // The planner may choose a Go server. The next tick tries again.
         if let Ok(group) = group
             && group.target(1).iter().all(|it| sound.contains(it))
         {

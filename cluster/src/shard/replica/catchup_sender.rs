@@ -449,7 +449,7 @@ impl CatchupSender {
 mod tests {
     use crate::entries::stream::StreamOp;
     use crate::shard::Settings;
-    use crate::shard::meta::membership::REFILLING_SUBJECT;
+    use crate::shard::meta::status;
     use crate::shard::tests::balancing::slow;
     use crate::shard::tests::lost_peers::stored_on;
     use crate::shard::tests::operator::assert_has;
@@ -543,7 +543,7 @@ mod tests {
             let followers = cluster.followers("S");
             cluster.make_meta_leader(followers[1]);
             if !is_heard {
-                cluster.mute(&[REFILLING_SUBJECT]);
+                cluster.mute(&[status::SUBJECT]);
             }
             begin_refill(&mut cluster, followers[0]);
             cluster.seconds(1);

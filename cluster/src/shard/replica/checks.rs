@@ -1,6 +1,5 @@
 //! Periodic checks of a server's replicas.
 //!
-//! - A follower whose leader's server has gone campaigns at once, not after the election timeout.
 //! - A replica answers direct gets only while it is current, and feeds consumers only while it is
 //!   consistent.
 //! - A replica that is elected but cannot serve hands the leadership on. It is no observer: its log
@@ -17,8 +16,7 @@
 use super::consumers::{BEHIND_FOR, ConsumerReplica};
 use super::streams::read_failure;
 use super::{Replicas, Worklists, stream_drains};
-use crate::raft::types::PeerId;
-use crate::raft::{State, Time};
+use crate::raft::Time;
 use crate::shard::ClusterContext;
 use jetstream::config::RetentionPolicy;
 use jetstream::shard::{GroupId, Shard, StreamEntry, StreamId};
@@ -130,14 +128,6 @@ impl Replicas {
         let is_electing =
             |id| cx.groups.raft(id).is_some_and(|raft| !raft.has_live_leader(cx.time));
         cx.work.wakeups.end_elections(cx.time, is_electing);
-        if is_sweep || !cx.groups.reaches_leaders(cx.out) {
-            for (id, leader) in cx.groups.find_lost_leaders(cx.out) {
-                // A leader that has moved to another account looks like one that is gone.
-                if !self.choose_traffic_account(id, cx) {
-                    cx.groups.leader_lost(id, leader, cx.time, cx.out);
-                }
-            }
-        }
 
         cx.groups.reopen_due(cx.time, cx.now, cx.out);
         let mut refills = 0;
@@ -301,42 +291,11 @@ impl Replicas {
         }
     }
 
-    /// Handles a server's announcement that its disk is full. Publishers could use up the reserve
-    /// before the next check.
-    pub(crate) fn record_full_server(&mut self, peer: &[u8], cx: &mut ClusterContext<'_>) {
-        if let Ok(peer) = peer.try_into().map(PeerId)
-            && cx.nodes.get(peer).is_some()
-            && cx.work.full_servers.insert(peer, cx.time)
-        {
-            let led = self.streams.iter().filter(|(_, replica)| replica.leads());
-            cx.work.checks.unchecked.extend(led.map(|(id, _)| *id));
-        }
+    /// Has the streams that this shard leads checked in the next turn.
+    pub(crate) fn check_led_streams(&self, cx: &mut ClusterContext<'_>) {
+        let led = self.streams.iter().filter(|(_, replica)| replica.leads());
+        cx.work.checks.unchecked.extend(led.map(|(id, _)| *id));
     }
-}
-
-/// For a leader that cannot serve: a member that has this server's whole log, once there is one.
-/// The choice is random, because that member may be unable to serve too. A leader that still
-/// `serves` does not wait until its log is committed. With `avoids_go`, a Go server is chosen only
-/// if no other member is ready.
-pub(super) fn ready_successor(
-    id: GroupId,
-    serves: bool,
-    avoids_go: bool,
-    cx: &mut ClusterContext<'_>,
-) -> Option<PeerId> {
-    let raft = cx.groups.raft(id).filter(|raft| raft.state() == State::Leader)?;
-    let is_committed = raft.progress().0 == raft.last().index;
-    let ready = raft.replicas().into_iter().filter(|replica| replica.lag == 0);
-    let mut ready: Vec<PeerId> = ready.map(|replica| replica.peer).collect();
-    // A new peer follows the log before it is added. A step-down for it would name no successor.
-    ready.retain(|peer| raft.members().peers.contains(peer));
-    let is_ours = |peer: &PeerId| cx.nodes.get(*peer).is_some_and(|it| it.online && !it.is_go());
-    if avoids_go && ready.iter().any(is_ours) {
-        ready.retain(is_ours);
-    }
-
-    let choice = cx.random.next().checked_rem(ready.len() as u64).unwrap_or(0);
-    ready.get(usize::try_from(choice).unwrap_or(0)).copied().filter(|_| is_committed || serves)
 }
 
 /// Whether this shard has carried out every assignment that a client may have been told of.
@@ -352,26 +311,9 @@ pub(super) fn trusts_assignments(is_settling: bool, cx: &ClusterContext<'_>) -> 
 mod tests {
     use super::*;
     use crate::shard::tests::fixtures::ms;
-    use crate::shard::tests::hand_over::mixed_with_consumers;
 
     fn ids<T: FromIterator<GroupId>>(numbers: &[u64]) -> T {
         numbers.iter().copied().map(GroupId::new).collect()
-    }
-
-    #[test]
-    fn a_leader_that_cannot_serve_can_avoid_a_go_successor() {
-        let mut cluster = mixed_with_consumers(1);
-        cluster.seconds(1);
-        let id = cluster.group_id(0, "S.c0").expect("a group");
-        cluster.inside(0, "S", |_, cx| {
-            for (avoids_go, names) in [(true, vec!["s1"]), (false, vec!["s1", "s2"])] {
-                let chosen: BTreeSet<_> =
-                    (0..32).filter_map(|_| ready_successor(id, true, avoids_go, cx)).collect();
-                let wanted: BTreeSet<_> =
-                    names.into_iter().map(crate::meta::nodes::peer_id).collect();
-                assert_eq!(chosen, wanted);
-            }
-        });
     }
 
     #[test]

@@ -5,7 +5,6 @@
 //! Invariant: a replica delivers only while it leads, and begins only when its stream's replica can
 //! be read.
 
-use super::checks::ready_successor;
 use super::propose::propose_all;
 use super::pull_requests::{self, MAX_KEPT, QUIET_AFTER};
 use super::reads::{Reads, is_strong};
@@ -17,6 +16,7 @@ use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
 use crate::shard::groups::GroupEvent;
 use crate::shard::groups::partners::Suspicion;
+use crate::shard::successors;
 use bytes::Bytes;
 use jetstream::consumer::{ConsumerOp, OpenPull};
 use jetstream::shard::{
@@ -499,7 +499,7 @@ impl ConsumerReplica {
         }
 
         if let Some(entry) = cx.engine.consumer(self.consumer) {
-            self.stranded.update(self.id, &self.account, entry.open_requests(), cx);
+            self.stranded.update(&self.account, entry.open_requests(), cx);
         }
         if is_drained && !cx.out.has_stalled_disk() {
             pull_requests::pass_on(self.consumer, cx);
@@ -541,7 +541,7 @@ impl ConsumerReplica {
             self.used_at = Some(cx.time);
             let open = entry.open_requests();
             let bytes = pull_requests::send(self.id, &self.group, &open, cx);
-            self.stranded.update(self.id, &self.account, open, cx);
+            self.stranded.update(&self.account, open, cx);
             cx.work.pulls.charge(&self.account, bytes, cx.time);
         }
     }
@@ -594,9 +594,10 @@ impl ConsumerReplica {
             return false;
         }
 
-        // A Go leader strands workers when it steps down, but may be the only one that can serve.
-        let avoids_go = self.gave_up_at.is_none_or(|at| at + GIVES_UP_AGAIN_WITHIN <= cx.time);
-        if let Some(successor) = ready_successor(self.id, self.leads(), avoids_go, cx) {
+        let is_retry = self.gave_up_at.is_some_and(|at| cx.time < at + GIVES_UP_AGAIN_WITHIN);
+        if let Some(successor) =
+            successors::ready(self.id, self.consumer.into(), self.leads(), is_retry, cx)
+        {
             self.gave_up_at = Some(cx.time);
             self.give_ups = self.give_ups.saturating_add(1);
             self.hand_over(Some(successor), cx);

@@ -28,6 +28,7 @@ use super::assets::local_id;
 use super::context::Services;
 use super::groups::GroupEvent;
 use super::groups::job::Opening;
+use super::successors::{self, Successor};
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
@@ -38,7 +39,6 @@ use catchup_sender::CatchupSenders;
 use checks::CheckSchedule;
 use consumers::ConsumerReplica;
 use digests::DigestPass;
-use disk_reserve::FullServers;
 use jetstream::metadata::Metadata;
 use jetstream::shard::{
     AssetId, ConsumerId, DecodedState, GroupId, Incoming, JobId, Shard, ShardEvent, StreamId,
@@ -86,7 +86,6 @@ pub(crate) struct Worklists {
     wakeups: Wakeups,
     reads: Reads,
     repairs: RepairCounts,
-    full_servers: FullServers,
     /// The value of [`checks::trusts_assignments`] that streams were last given.
     trusts_assignments: bool,
 }
@@ -201,6 +200,13 @@ impl Replicas {
     /// How many sequences a replica on another server still has to fetch from this one.
     pub(crate) fn catch_up_lag(&self, id: GroupId, peer: PeerId) -> Option<u64> {
         self.senders.lag(id, &peer.to_string())
+    }
+
+    /// The other members of a group that this server leads; see [`successors::rank`].
+    pub(crate) fn successors(&self, id: GroupId, cx: &ClusterContext<'_>) -> Vec<Successor> {
+        let stream = self.stream(id).map(|replica| AssetId::from(replica.stream()));
+        let asset = stream.or_else(|| Some(self.consumer(id)?.consumer().into()));
+        successors::rank(id, asset, |peer| self.catch_up_lag(id, peer).is_some(), cx)
     }
 
     /// See [`StreamReplica::complete_state`].

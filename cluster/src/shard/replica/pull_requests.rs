@@ -17,7 +17,6 @@
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
-use crate::shard::meta::broken_routes::missed_without_jetstream;
 use bytes::Bytes;
 use jetstream::consumer::{MovingPulls, OpenPull, Wanted};
 use jetstream::headers;
@@ -73,24 +72,14 @@ pub(super) struct StrandedPulls {
 }
 
 impl StrandedPulls {
-    /// Records the requests that are `open` in the group `id`, and looks at those that have gone.
-    pub(super) fn update(
-        &mut self,
-        id: GroupId,
-        account: &str,
-        open: Vec<OpenPull>,
-        cx: &ClusterContext<'_>,
-    ) {
+    /// Records the requests that are `open`, and looks at those that have gone.
+    pub(super) fn update(&mut self, account: &str, open: Vec<OpenPull>, cx: &ClusterContext<'_>) {
         if !cx.nodes.is_impaired(cx.own) {
             self.stranded.retain(|(at, _)| cx.time < *at + STRANDED_FOR);
         }
 
         let earlier = std::mem::replace(&mut self.open, open);
-        let members = cx.groups.peers(id);
-        let is_lost = |peer: &PeerId| !members.contains(peer) && !cx.has_extensions(*peer);
-        if earlier.is_empty()
-            || (!cx.meta_members().iter().any(is_lost) && missed_without_jetstream(cx).is_empty())
-        {
+        if earlier.is_empty() {
             return;
         }
 

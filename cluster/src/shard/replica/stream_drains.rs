@@ -192,12 +192,12 @@ fn probe(cx: &mut ClusterContext<'_>) {
     for (peer, server_id) in others {
         let reply = format!("{}.{peer}.{number}", inbox(cx));
         // The Go server, and one without JetStream, takes only the second request.
-        let is_sent =
-            cx.send_request(
-                &interest_barrier::subject(peer),
-                &reply,
-                interest_barrier::EMPTY_QUESTION,
-            ) || cx.send_request(&format!("$SYS.REQ.SERVER.{server_id}.IDZ"), &reply, b"");
+        let is_sent = if cx.has_extensions(peer) {
+            let question = interest_barrier::EMPTY_QUESTION;
+            cx.send_request(&interest_barrier::subject(peer), &reply, question)
+        } else {
+            cx.send_request(&format!("$SYS.REQ.SERVER.{server_id}.IDZ"), &reply, b"")
+        };
         if is_sent {
             let from = before.get(&peer).copied().unwrap_or(number);
             cx.work.stream_drains.unanswered_from.insert(peer, from);

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use jetstream::disk::{Disk, Journal, JournaledDisk, SimDisk};
 use jetstream::shard::{
     AccountSpec, ClientId, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Requester,
-    Shard, Target, Watcher,
+    Route, Shard, Target, Watcher,
 };
 use jetstream::store::RandomSource;
 use jetstream::util::random::Random;
@@ -44,6 +44,16 @@ const OWN_PROTOCOLS: [&str; 7] = [
     "$JSC.WAKE",
     "$JSC.WITHDRAW",
 ];
+
+/// How long the other servers lack the link to a server that returns under its old id. A real server
+/// has a new id, so none of them misses the end of the old process.
+const RECONNECT_TIME: Duration = Duration::from_millis(250);
+
+/// A running server, as its links show it.
+struct Process {
+    id: String,
+    cluster: String,
+}
 
 /// The owner of a subscription.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -112,6 +122,10 @@ struct Router {
     log: Vec<String>,
     /// Counts the messages, so that the members of a queue group take turns.
     turn: usize,
+    /// The running servers.
+    processes: BTreeMap<usize, Process>,
+    /// The ids of the processes that have just ended, each with the end of its [`RECONNECT_TIME`].
+    ended: BTreeMap<String, Timestamp>,
     /// Servers that nobody reaches.
     cut_off: Vec<usize>,
     /// Parts of subjects that are lost on their way to one server, or to all.
@@ -127,6 +141,20 @@ impl Router {
     fn reaches(&self, from: usize, to: usize) -> bool {
         let is_cut = self.transit.cuts.contains(&(from.min(to), from.max(to)));
         from == to || !(is_cut || self.cut_off.contains(&from) || self.cut_off.contains(&to))
+    }
+
+    /// The other running servers that a server has links to.
+    fn linked(&self, from: usize) -> impl Iterator<Item = (usize, &Process)> {
+        let all = self.processes.iter().map(|(server, process)| (*server, process));
+        all.filter(move |(to, process)| {
+            *to != from && self.reaches(from, *to) && !self.ended.contains_key(&process.id)
+        })
+    }
+
+    /// The linked server that takes requests for its statistics on `subject`.
+    fn addressed(&self, from: usize, subject: &[u8]) -> Option<usize> {
+        let id = subject.strip_prefix(b"$SYS.REQ.SERVER.")?.strip_suffix(b".STATSZ")?;
+        self.linked(from).find(|(_, process)| process.id.as_bytes() == id).map(|(server, _)| server)
     }
 
     fn stalls(&self, from: usize, to: usize) -> bool {
@@ -263,11 +291,12 @@ impl Host for Port<'_> {
     }
 
     fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {
-        self.router.subscriptions.iter().any(|s| {
-            s.subject.as_bytes() == subject
-                && s.account == account
-                && self.router.knows(self.server, s)
-        })
+        self.router.addressed(self.server, subject).is_some()
+            || self.router.subscriptions.iter().any(|s| {
+                s.subject.as_bytes() == subject
+                    && s.account == account
+                    && self.router.knows(self.server, s)
+            })
     }
 
     fn set_fallback(&mut self, _: &str, address: &str, is_wanted: bool) {
@@ -331,9 +360,20 @@ impl Host for Port<'_> {
         known
     }
 
-    fn has_stalling_route(&self, server_id: &str) -> bool {
-        let other = server_id.strip_prefix("ID").and_then(|number| number.parse::<usize>().ok());
-        other.is_some_and(|other| self.router.transit.stalls.contains(&(self.server, other)))
+    fn has_stalled_disk(&self) -> bool {
+        self.router.transit.stalled_disks.contains(&self.server)
+    }
+
+    fn routes(&self, _: &str) -> Vec<Route> {
+        let own = self.router.processes.get(&self.server).map(|own| &own.cluster);
+        let routed = self.router.linked(self.server).filter(|(_, it)| Some(&it.cluster) == own);
+        let route = |(other, process): (usize, &Process)| Route {
+            server_id: process.id.clone(),
+            server_name: name(other),
+            is_responsive: true,
+            is_stalling: self.router.transit.stalls.contains(&(self.server, other)),
+        };
+        routed.map(route).collect()
     }
 
     fn report_foreign_server(&mut self, server_id: &str) {
@@ -550,6 +590,8 @@ impl TestCluster {
         if self.disks[server].is_crashed() {
             return self.kill(server, false);
         }
+        let process = Process { id: settings.server_id.clone(), cluster: settings.cluster.clone() };
+        self.router.processes.insert(server, process);
         let (shared, mut seeds) = (Shared::new(self.members[server].len()), Random::new(seed));
         for shard in 0..self.members[server].len() {
             let joined = self.drive(server, shard, |member, now, port| {
@@ -584,6 +626,9 @@ impl TestCluster {
     pub fn kill(&mut self, server: usize, power: bool) {
         self.is_healthy.set(false);
         self.members[server].clear();
+        if let Some(process) = self.router.processes.remove(&server) {
+            self.router.ended.insert(process.id, self.now.saturating_add(RECONNECT_TIME));
+        }
         self.paused.remove(&server);
         self.woken.retain(|(other, _)| *other != server);
         self.router.transit.take_all(server);
@@ -878,27 +923,29 @@ impl TestCluster {
     /// Servers publish their statistics.
     pub(crate) fn notify(&mut self) {
         self.told = self.now;
-        for server in self.active() {
-            let profile = &self.profiles[server];
-            let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
-            let id = format!("ID{server}{}", profile.id_suffix);
-            let mut statistics = json!({
-                "server": { "name": name(server), "id": id, "cluster": profile.cluster,
-                            "ver": version, "flags": profile.flags, "tags": profile.all_tags(server),
-                            "time": self.clock(server) },
-                "statsz": { "jetstream": {
-                    "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
-                    "stats": { "memory": 0, "storage": 0 } } },
-            });
-            match profile.protocol {
-                _ if profile.is_like_go => {}
-                Some(version) => statistics["statsz"]["peer_protocol"] = version.into(),
-                None => statistics["statsz"]["raft_extensions"] = true.into(),
-            }
-            let subject = format!("$SYS.SERVER.{id}.STATSZ");
-            let mut port = Port { router: &mut self.router, server, shard: META_SHARD };
-            port.send_system(&subject, statistics.to_string().as_bytes());
+        self.active().into_iter().for_each(|server| self.publish_statistics(server));
+    }
+
+    fn publish_statistics(&mut self, server: usize) {
+        let profile = &self.profiles[server];
+        let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
+        let id = format!("ID{server}{}", profile.id_suffix);
+        let mut statistics = json!({
+            "server": { "name": name(server), "id": id, "cluster": profile.cluster,
+                        "ver": version, "flags": profile.flags, "tags": profile.all_tags(server),
+                        "time": self.clock(server) },
+            "statsz": { "jetstream": {
+                "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
+                "stats": { "memory": 0, "storage": 0 } } },
+        });
+        match profile.protocol {
+            _ if profile.is_like_go => {}
+            Some(version) => statistics["statsz"]["peer_protocol"] = version.into(),
+            None => statistics["statsz"]["raft_extensions"] = true.into(),
         }
+        let subject = format!("$SYS.SERVER.{id}.STATSZ");
+        let mut port = Port { router: &mut self.router, server, shard: META_SHARD };
+        port.send_system(&subject, statistics.to_string().as_bytes());
     }
 
     /// Does everything there is to do now.
@@ -962,6 +1009,10 @@ impl TestCluster {
     pub(crate) fn deliver_queued(&mut self) -> bool {
         let has_any = !self.router.queue.is_empty();
         while let Some(sent) = self.router.queue.pop_front() {
+            let asked = self.router.addressed(sent.server, sent.to.as_bytes());
+            if let Some(server) = asked.filter(|server| !self.paused.contains_key(server)) {
+                self.publish_statistics(server);
+            }
             let receivers = self.router.receivers(&sent);
             if receivers.is_empty() && self.reports_no_responders {
                 self.report_no_responders(&sent);
@@ -1110,6 +1161,7 @@ impl TestCluster {
     }
 
     fn tick(&mut self) {
+        self.router.ended.retain(|_, until| self.now <= *until);
         for server in self.active() {
             for shard in 0..self.members[server].len() {
                 if self.members[server][shard]

@@ -32,6 +32,8 @@ pub struct Transit<M> {
     pub job_time: BTreeMap<usize, Duration>,
     /// No job of these servers runs or ends before that time.
     pub hung_until: BTreeMap<usize, Timestamp>,
+    /// The servers whose drivers say that the disk hangs.
+    pub stalled_disks: BTreeSet<usize>,
     /// Commands take time too, which lets forwarded requests overtake them. A real shard reads them
     /// first.
     pub delays_commands: bool,
@@ -57,6 +59,7 @@ impl<M> Default for Transit<M> {
             delay: Duration::ZERO,
             job_time: BTreeMap::new(),
             hung_until: BTreeMap::new(),
+            stalled_disks: BTreeSet::new(),
             delays_commands: true,
             loss: 0,
             cuts: BTreeSet::new(),

@@ -175,15 +175,13 @@ fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
     let mut cluster = filled(1);
     let host = hosts(&cluster)[0];
     cluster.make_meta_leader((host + 1) % 3);
+    cluster.profiles[host].is_like_go = true;
     claim_old_version(&mut cluster, &[(host + 1) % 3, (host + 2) % 3]);
-    // Only servers of this kind listen there.
-    cluster.without_subscriptions("$JSC.STORED.", |cluster| {
-        let refusal = cluster.try_update("S", json!({ "placement": { "cluster": "C" } }));
-        assert_eq!(error_code(&refusal), 10069, "{refusal}");
-        let request = json!({ "peer": format!("s{host}") });
-        assert_eq!(error_code(&cluster.call("STREAM.PEER.EVACUATE.S", request.clone())), 10069);
-        cluster.call_as_system("SERVER.EVACUATE", request);
-    });
+    let refusal = cluster.try_update("S", json!({ "placement": { "cluster": "C" } }));
+    assert_eq!(error_code(&refusal), 10069, "{refusal}");
+    let request = json!({ "peer": format!("s{host}") });
+    assert_eq!(error_code(&cluster.call("STREAM.PEER.EVACUATE.S", request.clone())), 10069);
+    cluster.call_as_system("SERVER.EVACUATE", request);
     assert_nothing_is_lost(&mut cluster);
     assert_eq!(hosts(&cluster), [host]);
 }

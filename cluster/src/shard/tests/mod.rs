@@ -29,6 +29,7 @@ pub(crate) mod membership;
 mod messages;
 pub(crate) mod mixed;
 pub(crate) mod moves;
+mod observers;
 mod one_reply;
 pub(crate) mod operator;
 mod origin_histories;

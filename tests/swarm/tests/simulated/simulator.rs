@@ -118,16 +118,14 @@ impl Simulator {
         transit.random = Random::new(setup.seed);
         transit.delay = Duration::from_millis(1 + setup.extra_delay);
         transit.job_time = (0..setup.servers).map(|server| (server, USUAL_JOB)).collect();
-        let mut simulator = Simulator {
+        Simulator {
             cluster,
             starts: vec![0; setup.servers],
             subscriptions: BTreeMap::new(),
             faults: BTreeMap::new(),
             observers: BTreeMap::new(),
             copies: BTreeMap::new(),
-        };
-        (0..setup.servers).for_each(|server| simulator.show_presence(server));
-        simulator
+        }
     }
 
     /// The steps, the replies and the logs of all servers.
@@ -140,19 +138,6 @@ impl Simulator {
         self.cluster.profiles[server].id_suffix =
             ID_SUFFIXES[self.starts[server] % ID_SUFFIXES.len()];
         self.cluster.start(server);
-        if self.cluster.runs(server) {
-            self.show_presence(server);
-        }
-    }
-
-    /// A real server has this subscription, by which its peers know that they reach the server.
-    fn show_presence(&mut self, server: usize) {
-        let suffix = self.cluster.profiles[server].id_suffix;
-        self.subscribe(
-            server,
-            Account::System,
-            &format!("$SYS.REQ.SERVER.ID{server}{suffix}.STATSZ"),
-        );
     }
 
     fn stop(&mut self, server: usize) {

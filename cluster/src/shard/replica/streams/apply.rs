@@ -77,6 +77,8 @@ pub(super) struct Progress {
     /// When the replica was last seen up to date with a leader. For an idle one, up to a second in
     /// the future.
     pub current_at: Option<Time>,
+    /// The replica has led without a quorum, and has not been up to date since.
+    pub is_isolated: bool,
     /// When `current_at` was last set after a replay, a catch-up or a repair.
     pub whole_since: Time,
     pub digest: ReplicaDigest,

@@ -226,7 +226,7 @@ impl StreamReplica {
     /// does not subscribe.
     pub(super) fn is_served(&self, cx: &ClusterContext<'_>) -> bool {
         self.leader.is_some_and(|leader| leader != cx.own)
-            && cx.out.reaches(&cx.settings.system_account, self.sync.as_bytes())
+            && cx.out.has_literal_interest(&cx.settings.system_account, self.sync.as_bytes())
     }
 
     /// Asks the leader for what is still missing, with a new inbox: late messages of an earlier
@@ -275,9 +275,7 @@ impl StreamReplica {
             let mut peers = raft.members().peers.clone();
             peers.extend(others.into_iter().flatten());
             peers.retain(|peer| {
-                *peer != cx.own
-                    && (Some(*peer) == self.leader
-                        || cx.out.reaches(system, repair::subject(*peer).as_bytes()))
+                *peer != cx.own && (Some(*peer) == self.leader || cx.has_extensions(*peer))
             });
 
             // The leader is asked first, then the peers in the order of their ids.
@@ -302,7 +300,8 @@ impl StreamReplica {
 
         // A Go leader subscribes a moment after its election. One of version 2.14 that moves a
         // single replica leads for only half a second at a time, so the next check must ask again.
-        let is_seen = catch_up.repair.is_some() || cx.out.reaches(system, subject.as_bytes());
+        let is_seen =
+            catch_up.repair.is_some() || cx.out.has_literal_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
 
         catch_up.inbox.push_str("$JSC.R.");

@@ -26,6 +26,7 @@ use crate::raft::{Raft, State, Time};
 use crate::shard::ClusterContext;
 use crate::shard::assets::emptied;
 use crate::shard::groups::GroupEvent;
+use crate::shard::successors;
 use apply::Progress;
 use bytes::Bytes;
 use jetstream::config::{RetentionPolicy, StorageType};
@@ -385,7 +386,7 @@ impl StreamReplica {
             cx.work.reviewing.insert(self.id);
         }
         if (self.failure.is_some() || self.progress.catch_up.is_some())
-            && let Some(successor) = checks::ready_successor(self.id, false, false, cx)
+            && let Some(successor) = successors::ready(self.id, self.stream.into(), false, true, cx)
         {
             cx.step_down(self.id, Some(successor));
         }
@@ -437,12 +438,11 @@ impl StreamReplica {
         }
     }
 
-    /// Whether a group's leader is reachable, and lacks the subscriptions of our servers.
+    /// Whether the group's leader is a Go server. One that is unreachable may have been replaced by
+    /// our server of the same name, whose statistics are still on their way.
     fn is_led_by_go_server(&self, cx: &ClusterContext<'_>) -> bool {
-        cx.groups.raft(self.id).and_then(Raft::leader_inbox).is_some_and(|(leader, inbox)| {
-            !cx.has_extensions(leader)
-                && cx.out.reaches(cx.groups.traffic_account(self.id), &inbox.0)
-        })
+        let leader = cx.groups.raft(self.id).and_then(Raft::leader).filter(|it| *it != cx.own);
+        leader.and_then(|it| cx.nodes.get(it)).is_some_and(|node| node.is_go() && node.is_reachable)
     }
 
     /// Tells a stream replica whether it is consistent, is current, and knows all its consumers,
@@ -483,8 +483,10 @@ impl StreamReplica {
             progress.current_at = progress.current_at.max(Some(cx.time));
         }
 
+        progress.is_isolated = cx.groups.is_isolated_leader(self.id, cx.time)
+            || (progress.is_isolated && !is_up_to_date);
         let is_current = progress.current_at.is_some_and(|at| cx.time < at + CURRENT_FOR)
-            && !cx.groups.is_isolated_leader(self.id, cx.time);
+            && !progress.is_isolated;
         // After a power loss, the part of the store that replay has not compared yet may have
         // holes.
         let is_consistent =
@@ -496,9 +498,7 @@ impl StreamReplica {
                 && !cx.changes.is_blocked(&self.account, &self.name)
         };
 
-        let is_online = |peer| cx.nodes.is_online(peer);
-        let lacks_space =
-            cx.work.full_servers.are_needed_by(cx.groups.peers(self.id), is_online, cx.time);
+        let lacks_space = cx.nodes.needs_full_server(cx.groups.peers(self.id));
         let avoids_gets = cx.time < self.new_until || self.cannot_read();
         let age_rule = self.age_rule(is_current, cx);
         let replica_status = ReplicaStatus {

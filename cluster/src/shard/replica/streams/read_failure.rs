@@ -7,11 +7,11 @@
 //! Invariant: a single failed read moves no leader.
 
 use super::{StreamReplica, StreamReplicas};
+use crate::meta::status::UnreadableStream;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
-use crate::shard::meta::membership::report_impaired;
-use crate::shard::meta::unreadable_replicas;
-use crate::shard::replica::{checks, stream_drains};
+use crate::shard::replica::stream_drains;
+use crate::shard::successors;
 use jetstream::shard::Level;
 use jetstream::store::Store;
 use jetstream::stream::Stream;
@@ -26,8 +26,8 @@ const LASTING_AFTER: u32 = 3;
 /// hand-over, because the others may be unable to read too, and publishers need a leader.
 const MIN_TENURE: Time = Time::from_secs(1);
 const MAX_TENURE: Time = Time::from_secs(60);
-/// The replicas that a shard reports at a time. With more, the whole server counts as impaired.
-const MAX_REPORTED: usize = 16;
+/// The replicas that a shard reports at a time. If there are more, they take turns.
+const MAX_REPORTED: usize = 128;
 
 /// A failed read, until a retry succeeds.
 pub(super) struct ReadFailure {
@@ -39,17 +39,20 @@ pub(super) struct ReadFailure {
     handed_over: Option<Time>,
 }
 
-/// Tells all servers of the replicas that still cannot read, so that consumers leave them.
+/// Puts the replicas that still cannot read into the server's status, so that consumers leave them.
 pub(in crate::shard::replica) fn report(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
     let mut groups = std::mem::take(&mut cx.work.unreadable);
     groups.retain(|id| streams.get(id).is_some_and(StreamReplica::cannot_read));
     if groups.len() > MAX_REPORTED {
-        report_impaired(cx.own, cx);
         groups.rotate_left(MAX_REPORTED);
     }
-    for replica in groups.iter().take(MAX_REPORTED).filter_map(|id| streams.get(id)) {
-        unreadable_replicas::report(&replica.account, &replica.name, cx);
-    }
+    let reported = groups.iter().take(MAX_REPORTED).filter_map(|id| streams.get(id));
+    let reported = reported.map(|replica| UnreadableStream {
+        account: replica.account.clone(),
+        stream: replica.name.clone(),
+        group: replica.group.clone(),
+    });
+    cx.shards.shared().unreadable.lock().insert(cx.shard.index, reported.collect());
     cx.work.unreadable = groups;
 }
 
@@ -81,7 +84,13 @@ impl StreamReplica {
             && let Some(failure) = &mut self.read_failure
             && failure.handed_over != Some(elected_at)
             && elected_at + failure.tenure <= cx.time
-            && let Some(successor) = checks::ready_successor(self.id, true, false, cx)
+            && let Some(successor) = successors::ready(
+                self.id,
+                self.stream.into(),
+                true,
+                failure.handed_over.is_some(),
+                cx,
+            )
         {
             failure.handed_over = Some(elected_at);
             failure.tenure = MAX_TENURE.min(failure.tenure * 2);

@@ -678,7 +678,8 @@ mod tests {
         cluster.ask(0, "s.a", "last").expect("an acknowledgement");
         cluster.seconds(1);
         cluster.compact_logs();
-        let follower = cluster.followers("S")[0];
+        let [follower, other] = cluster.followers("S")[..].try_into().expect("two followers");
+        cluster.profiles[other].is_like_go = true;
         cluster.kill(follower, false);
         (0..2).for_each(|number| damage(&cluster, follower, number));
         cluster.disk(follower).remove_file(Path::new("/js/A/streams/S/msgs/index.db")).ok();
