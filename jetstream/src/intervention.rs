@@ -127,6 +127,11 @@ interventions! {
         "An MQTT subscription matches the levels * and > literally, not as wildcards",
         "subscribe with + and #";
 
+    /// A stream's successor could not tell whether another leader has stored the publish.
+    FailedHandOver = "failed_hand_over",
+        "A publish may have been dropped, because a transfer of its stream's leadership failed",
+        "repeat publishes that time out, with a message id";
+
     /// JetStream shed messages of one account to protect the other accounts.
     Overload = "overload",
         "JetStream dropped a message, because a link or the account's subscriptions cannot keep up",

@@ -2,6 +2,7 @@
 
 use crate::harness::{Client, Cluster};
 use serde_json::json;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 const NEXT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
 
@@ -32,6 +33,40 @@ fn a_worker_gets_nothing_but_its_messages_through_step_downs_and_a_shutdown() {
         worker.send(NEXT, "work", &[], b"1");
     }
     worker.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 2, "num_ack_pending": 0 }));
+}
+
+/// Publishes between the two leaders found no responder.
+#[test]
+fn publishers_on_all_servers_notice_neither_step_downs_nor_a_shutdown() {
+    let mut cluster = Cluster::start(3);
+    let config = json!({ "name": "S", "subjects": ["s.*"], "num_replicas": 3 });
+    cluster.client(0).create_stream(config);
+    cluster.settled_peers("S", 3);
+    let is_done = AtomicBool::new(false);
+    let publish = |mut client: Client| {
+        let mut count = 0;
+        while !is_done.load(Ordering::Relaxed) {
+            let reply = client.request("s.a", "same");
+            assert!(reply.status().is_none() && reply.json()["seq"].is_u64(), "{}", reply.text());
+            count += 1;
+        }
+        count
+    };
+
+    let published: u64 = std::thread::scope(|scope| {
+        let clients = [cluster.client(0), cluster.client(2)];
+        let publishers = clients.map(|client| scope.spawn(|| publish(client)));
+        let changes = scope.spawn(|| {
+            [1, 2, 0, 2, 1].into_iter().for_each(|server| cluster.make_leader("S", server));
+            cluster.stop(1);
+            cluster.stream_leader("S");
+        });
+        let changed = changes.join();
+        is_done.store(true, Ordering::Relaxed);
+        changed.expect("the leaders have changed");
+        publishers.into_iter().map(|it| it.join().expect("every publish succeeds")).sum()
+    });
+    cluster.client(0).wait_for_messages("S", published);
 }
 
 #[test]

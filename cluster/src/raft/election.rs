@@ -288,10 +288,15 @@ impl Raft {
         self.wake_as_leader(now);
     }
 
+    /// Whether this member would campaign at once if its leader named it as the successor.
+    pub fn accepts_transfer(&self) -> bool {
+        !self.observer && !self.fitness.is_unfit
+    }
+
     /// Handles the entry `index`, which names this member as the successor. An observer declines,
     /// and so does an unfit member.
     pub(super) fn on_transfer(&mut self, index: Index, now: Time, effects: &mut Effects) {
-        let declines = self.has_extensions && (self.observer || self.fitness.is_unfit);
+        let declines = self.has_extensions && !self.accepts_transfer();
         if declines {
             self.send_extension(None, ExtensionKind::TransferDeclined, (0, index), effects);
         }

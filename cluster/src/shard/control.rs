@@ -77,7 +77,7 @@ impl ClusterState {
             let (router, mut handlers) = self.api();
             router.passed(&copy, &mut handlers, cx);
         } else if subject.starts_with(stream_drains::PREFIX) {
-            stream_drains::peer_replied(subject, cx);
+            stream_drains::peer_replied(subject, payload, cx);
         } else if subject == directories::SUBJECT {
             self.directory_notice(payload, cx);
         } else if subject == merge::SUBJECT {

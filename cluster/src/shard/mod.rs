@@ -58,7 +58,7 @@ pub use groups::job::Work;
 use groups::{GroupEvent, Groups};
 use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use jetstream::shard::{
-    ClientId, Closing, GroupId, Host, Incoming, Requester, Shard, ShardEvent, Target,
+    ClientId, Closing, GroupId, Host, Incoming, Requester, Shard, ShardEvent, Target, Trace,
 };
 use jetstream::stream::sourcing::Withdrawal;
 use jetstream::util::clock::ClockStep;
@@ -363,10 +363,36 @@ impl ServerShard {
             // without end.
             Target::Publish(_) if message.subject.starts_with(b"$NRG.") => return,
             // Changes caused by these messages are proposed at the end of the turn.
+            Target::Publish(stream) => {
+                let Some(message) = replica::standby::admit(stream, message, &mut cx) else {
+                    return;
+                };
+                return cx.engine.received(target, account, message, requester, now, cx.out);
+            }
             _ => return cx.engine.received(target, account, message, requester, now, cx.out),
         }
 
         cluster.resume(&mut cx);
+    }
+
+    /// As [`Shard::received_traced`]. The trace of a publish that a hand-over holds ends here.
+    pub fn received_traced(
+        &mut self,
+        target: Target,
+        mut message: Incoming,
+        trace: Box<Trace>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        if let Target::Publish(stream) = target
+            && !trace.is_trace_only()
+            && let Some((_, mut cx)) = self.split(now, out)
+        {
+            trace.exclude_deliveries(&mut message);
+            let Some(admitted) = replica::standby::admit(stream, message, &mut cx) else { return };
+            message = admitted;
+        }
+        self.engine.received_traced(target, message, trace, now, out);
     }
 
     /// As [`Shard::start_commit`].
@@ -545,6 +571,7 @@ impl ClusterState {
                 replica::pull_requests::WAKE_SUBJECT.to_owned(),
                 replica::pull_requests::subject(cx.own),
                 replica::streams::repair::subject(cx.own),
+                replica::standby::subject(cx.own),
                 Withdrawal::SUBJECT.to_owned(),
             ]);
         }

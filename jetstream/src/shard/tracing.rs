@@ -26,8 +26,13 @@ impl Trace {
         Box::new(Trace { only, report: Some(Box::new(report)) })
     }
 
+    /// Whether the message is traced but not stored.
+    pub fn is_trace_only(&self) -> bool {
+        self.only
+    }
+
     /// Keeps the deliveries of the stored message out of this trace.
-    pub(super) fn exclude_deliveries(&self, message: &mut Incoming) {
+    pub fn exclude_deliveries(&self, message: &mut Incoming) {
         if !self.only {
             let (key, disabled) = (TRACE_DESTINATION, TRACE_DISABLED);
             message.header = parser::headers::set_unique(&message.header, key, disabled).into();

@@ -894,7 +894,7 @@ fn receive(
                 let _ = traces.send(tracer);
             }
         });
-        engine.engine_mut().received_traced(target, incoming, trace, time, out);
+        engine.received_traced(target, incoming, trace, time, out);
     } else {
         engine.received(target, &account.name, incoming, &Sender(message), time, out);
     }

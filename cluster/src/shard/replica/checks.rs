@@ -15,7 +15,7 @@
 
 use super::consumers::{BEHIND_FOR, ConsumerReplica};
 use super::streams::read_failure;
-use super::{Replicas, Worklists, stream_drains};
+use super::{Replicas, Worklists, standby, stream_drains};
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use jetstream::config::RetentionPolicy;
@@ -117,6 +117,7 @@ impl Replicas {
             cx.work.pulls.remove(id);
         }
 
+        standby::tick(&self.streams, cx);
         stream_drains::tick(&self.streams, cx);
         self.wake_suspects(cx);
 

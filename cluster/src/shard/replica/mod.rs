@@ -18,6 +18,7 @@ pub(crate) mod pull_copies;
 pub(crate) mod pull_requests;
 pub(crate) mod reads;
 pub(crate) mod scrub;
+pub(crate) mod standby;
 pub(crate) mod stream_drains;
 pub(crate) mod streams;
 mod wakeups;
@@ -52,6 +53,7 @@ use propose::Proposers;
 use pull_requests::NewPulls;
 use reads::Reads;
 use scrub::ScrubCursor;
+use standby::Standbys;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use stream_drains::StreamDrains;
@@ -73,6 +75,7 @@ pub(crate) struct Worklists {
     /// Consumers that step down when their proposals are committed.
     draining: BTreeSet<GroupId>,
     stream_drains: StreamDrains,
+    standbys: Standbys,
     /// Stream replicas that cannot read a block, in the order in which they are reported.
     unreadable: VecDeque<GroupId>,
     /// Consumers whose snapshots a job decodes, by the mark of the job.
@@ -125,6 +128,7 @@ impl Worklists {
             self.proposers.deadline(),
             self.reads.deadline(),
             self.stream_drains.deadline(),
+            self.standbys.deadline(),
             wakeups,
         ];
         others.into_iter().flatten().fold(self.checks.deadline(), Time::min)
@@ -282,6 +286,7 @@ impl Replicas {
             cx.close_group(id, replica.group());
         } else if let Some(replica) = self.streams.remove(&id) {
             stream_drains::end(&replica, cx);
+            standby::forget(replica.stream(), cx);
             replica.leave(cx);
         }
     }
@@ -481,7 +486,7 @@ impl Replicas {
         self.scrub.record(outcome);
     }
 
-    /// Handles a message about a catch-up, pull requests or a mirror; `false` for other subjects.
+    /// Handles a message about a catch-up, a hand-over, pull requests or a mirror; `false` for other subjects.
     pub(crate) fn on_message(
         &mut self,
         subject: &str,
@@ -503,6 +508,8 @@ impl Replicas {
             {
                 replica.hurry_election(cx);
             }
+        } else if subject.starts_with(standby::PREFIX) {
+            standby::received(message, self, cx);
         } else if subject == Withdrawal::SUBJECT {
             if let Ok(mirror) = serde_json::from_slice::<Withdrawal>(&message.payload)
                 && let Some(id) = cx.engine.hosted(&mirror.account, &mirror.stream)

@@ -1,15 +1,19 @@
 //! Stream leaders that step down without leaving a publish unanswered.
 //!
 //! A publish that reaches a former leader gets no reply, and its client waits for seconds. So the
-//! leader first retracts its subjects from the other servers, and takes what is in transit. Then it
-//! unsubscribes, proposes what it has queued, and steps down. Its successor answers the proposals.
-//! A later publish finds no responder, which its client learns at once.
+//! leader first has its successor [stand by](super::standby), and takes what is in transit to the
+//! leader alone. Then it unsubscribes, proposes what it has queued, and steps down. Its successor
+//! answers the proposals.
+//!
+//! A Go server does not stand by. The leader then retracts its subjects from the other servers, and
+//! a later publish finds no responder, which its client learns at once.
 //!
 //! How long a publish is in transit depends on the distance and the load of its client's server. So
-//! a probe follows the retraction to each server, and the leader waits for the replies:
+//! a probe goes to each server, and the leader waits for the replies:
 //!
 //! ```text
 //! $JSC.DRAIN.<own peer id>.<shard>.<peer id of the server>.<number of the probe>
+//! $JSC.DRAIN.<own peer id>.<shard>.standby.<number of the group>     the successor's answer
 //! ```
 //!
 //! A server that stops does the same for the pull requests of its unreplicated consumers. Later
@@ -17,8 +21,8 @@
 //!
 //! Invariant: a stream that has retracted its subjects stops leading, or subscribes anew.
 
-use super::Worklists;
 use super::streams::{StreamReplica, StreamReplicas};
+use super::{Worklists, standby};
 use crate::meta::group::peer_of;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
@@ -31,7 +35,9 @@ use std::collections::BTreeMap;
 
 /// The subject prefix of the replies to probes.
 pub(crate) const PREFIX: &str = "$JSC.DRAIN.";
-/// How long a leader waits for the replies to a probe.
+/// The token in the subject of a successor's answer.
+const STANDBY_TOKEN: &str = "standby";
+/// How long a leader waits for its successor's answer, and then for the replies to a probe.
 const MAX_PROBE_WAIT: Time = Time::from_millis(250);
 /// How long after the replies to a probe a publish may still arrive: it takes another connection.
 const TRANSIT: Time = Time::from_millis(25);
@@ -59,13 +65,19 @@ impl Drain {
                 self.phase = Phase::Unsubscribed;
                 true
             }
-            Phase::Probing(_) | Phase::Listening(_) | Phase::Unsubscribed => false,
+            _ => false,
         }
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
+    /// The leader has yet to ask its successor to stand by.
+    Unasked,
+    /// The leader waits for the successor's answer.
+    Asking,
+    /// The successor has answered.
+    Answered { stands_by: bool },
     /// The leader waits for the replies to the probe with this number, or to a later one.
     Probing(u64),
     /// The leader takes the last publishes until this time.
@@ -112,10 +124,46 @@ pub(super) fn begin(
         return cx.step_down(id, successor);
     }
 
-    cx.out.retract(Target::Publish(replica.stream()));
-    let phase = Phase::Probing(cx.work.stream_drains.next_probe);
-    let drain = Drain { successor, since: cx.time, phase };
+    let drain = Drain { successor, since: cx.time, phase: Phase::Unasked };
     cx.work.stream_drains.by_group.entry(id).or_insert(drain);
+}
+
+/// Takes the next step that comes before the probe: the successor subscribes, or else the leader
+/// retracts its subjects.
+fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
+    let (id, stream) = (replica.id(), replica.stream());
+    let Some(&Drain { successor, since, phase }) = cx.work.stream_drains.by_group.get(&id) else {
+        return;
+    };
+    let has_subjects = cx.engine.stream(stream).is_some_and(|it| !it.config().subjects.is_empty());
+    let successor = successor.filter(|peer| has_subjects && cx.has_extensions(*peer));
+    let may_wait = cx.time < since + MAX_PROBE_WAIT;
+    let probing = Phase::Probing(cx.work.stream_drains.next_probe);
+
+    let phase = match (phase, successor) {
+        (Phase::Probing(_) | Phase::Listening(_) | Phase::Unsubscribed, _) => return,
+        (Phase::Asking, _) if may_wait => return,
+        // The publishes from this leader's own election must come first.
+        (Phase::Unasked, Some(_)) if may_wait && cx.work.standbys.is_holding(stream) => return,
+        (Phase::Unasked, Some(successor)) if !cx.work.standbys.is_holding(stream) => {
+            let reply = format!("{}.{STANDBY_TOKEN}.{}", inbox(cx), id.get());
+            standby::request(replica, successor, &reply, cx);
+            Phase::Asking
+        }
+        (Phase::Answered { stands_by: true }, _) => probing,
+        (Phase::Unasked | Phase::Asking | Phase::Answered { stands_by: false }, _) => {
+            // A successor that has not answered may stand by all the same.
+            if phase != Phase::Asking {
+                cx.work.standbys.declined(stream);
+            }
+            cx.out.retract(Target::Publish(stream));
+            probing
+        }
+    };
+    if let Some(drain) = cx.work.stream_drains.by_group.get_mut(&id) {
+        drain.phase = phase;
+        drain.since = cx.time;
+    }
 }
 
 /// Has the other servers send no more pull requests to the consumers that stop with this one.
@@ -144,6 +192,10 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         return;
     }
     drains.due = cx.time + INTERVAL;
+    let replicas: Vec<_> = drains.by_group.keys().filter_map(|id| streams.get(id)).collect();
+    replicas.iter().for_each(|replica| prepare(replica, cx));
+
+    let drains = &mut cx.work.stream_drains;
     let unsent = Phase::Probing(drains.next_probe);
     if drains.by_group.values().chain(&drains.pulls).any(|drain| drain.phase == unsent) {
         probe(cx);
@@ -156,12 +208,15 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         drains.pulls = None;
     }
 
-    let replicas: Vec<_> = drains.by_group.keys().filter_map(|id| streams.get(id)).collect();
     for replica in replicas {
         let Some(drain) = cx.work.stream_drains.by_group.get_mut(&replica.id()) else { continue };
         let stream = replica.stream();
         let age = cx.time.saturating_sub(drain.since);
-        let is_empty = cx.engine.can_apply(stream)
+        // What the inbox has from before the successor's subscription would get no reply.
+        let has_unread =
+            cx.work.standbys.is_recording(stream) && cx.out.unread_bytes(replica.account()) > 0;
+        let is_empty = !has_unread
+            && cx.engine.can_apply(stream)
             && cx.engine.stream(stream).is_none_or(|it| it.queued_bytes() == 0);
         if drain.advance(unanswered, now) {
             cx.with_stream(stream, |it, cx| it.take_publishes(false, cx));
@@ -205,13 +260,21 @@ fn probe(cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Takes a server's reply to a probe.
-pub(crate) fn peer_replied(subject: &str, cx: &mut ClusterContext<'_>) {
+/// Takes a server's reply to a probe, or a successor's answer.
+pub(crate) fn peer_replied(subject: &str, payload: &[u8], cx: &mut ClusterContext<'_>) {
     let drains = &mut cx.work.stream_drains;
     let mut tokens = subject.rsplit('.');
-    if let Some(Ok(number)) = tokens.next().map(str::parse::<u64>)
-        && let Some(peer) = tokens.next().and_then(peer_of)
-        && let Some(from) = drains.unanswered_from.get_mut(&peer)
+    let (Some(Ok(number)), Some(sender)) = (tokens.next().map(str::parse::<u64>), tokens.next())
+    else {
+        return;
+    };
+
+    if sender == STANDBY_TOKEN {
+        let drain = drains.by_group.get_mut(&GroupId::new(number));
+        if let Some(drain) = drain.filter(|drain| drain.phase == Phase::Asking) {
+            drain.phase = Phase::Answered { stands_by: payload == standby::ACCEPTED };
+        }
+    } else if let Some(from) = peer_of(sender).and_then(|it| drains.unanswered_from.get_mut(&it))
         && (*from..drains.next_probe).contains(&number)
     {
         *from = number + 1;
@@ -222,10 +285,12 @@ pub(crate) fn peer_replied(subject: &str, cx: &mut ClusterContext<'_>) {
 pub(super) fn end(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
     let Some(drain) = cx.work.stream_drains.by_group.remove(&replica.id()) else { return };
     replica.propose(None, cx);
+    standby::pass_on(replica.stream(), cx);
     cx.step_down(replica.id(), drain.successor);
 
     // It was scaled down meanwhile, and goes on without a group.
     if cx.engine.stream(replica.stream()).is_some_and(|it| !it.is_replicated()) {
+        cx.work.standbys.resume(replica.stream());
         cx.with_stream(replica.stream(), |it, cx| {
             it.take_publishes(false, cx);
             it.take_publishes(true, cx);
@@ -235,8 +300,9 @@ pub(super) fn end(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use crate::shard::Settings;
     use crate::shard::tests::script::{error_code, header, text};
-    use crate::shard::tests::test_cluster::TestCluster;
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
     use jetstream::shard::{Incoming, NoRequester, Target};
     use serde_json::json;
     use std::time::Duration;
@@ -258,8 +324,17 @@ mod tests {
     }
 
     #[test]
-    fn a_publish_that_has_waited_in_the_backlog_through_a_hand_over_is_refused() {
-        let mut cluster = TestCluster::with_stream(json!({}));
+    fn a_publish_in_the_backlog_is_refused_after_a_hand_over_unless_the_successor_has_it_too() {
+        assert_eq!(replies_to_late_publish(&[]), [0; 0]);
+        assert_eq!(replies_to_late_publish(&[0, 1, 2]), [10008]);
+    }
+
+    /// The error codes that a former leader sends for a publish that it has not read in time.
+    fn replies_to_late_publish(go_servers: &[usize]) -> Vec<u64> {
+        let profile =
+            |server| Profile { is_like_go: go_servers.contains(&server), ..Profile::default() };
+        let mut cluster = TestCluster::of((0..3).map(profile).collect(), Settings::default(), 0);
+        cluster.add_stream(json!({}));
         let leader = cluster.leader_of("S");
         let acks = cluster.subscribe(leader, "acks");
         cluster.step_down("S");
@@ -270,7 +345,7 @@ mod tests {
             shard.received(Target::Publish(stream), "A", message, &NoRequester, now, out);
         });
         cluster.seconds(1);
-        assert_eq!(cluster.take_json(acks).iter().map(error_code).collect::<Vec<_>>(), [10008]);
+        cluster.take_json(acks).iter().map(error_code).collect()
     }
 
     #[test]

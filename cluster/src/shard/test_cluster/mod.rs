@@ -35,11 +35,12 @@ use transit::Pending;
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
 /// The subjects that a Go server does not subscribe to.
-const OWN_PROTOCOLS: [&str; 7] = [
+const OWN_PROTOCOLS: [&str; 8] = [
     "$JSC.PARKED.",
     "$JSC.PASSED.",
     "$JSC.PULLS.",
     "$JSC.REPAIR.",
+    "$JSC.STANDBY.",
     "$JSC.STORED.",
     "$JSC.WAKE",
     "$JSC.WITHDRAW",

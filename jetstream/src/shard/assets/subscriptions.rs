@@ -58,7 +58,8 @@ impl Subscriptions {
             cx.out.stream_changed(&self.stream.account, &self.stream.name, Some(config));
         }
         // A sealed stream subscribes too, so that publishers get an error.
-        self.set_subjects(if stream.leads() { config.subjects.clone() } else { [].into() });
+        let listens = stream.leads() || stream.stands_by();
+        self.set_subjects(if listens { config.subjects.clone() } else { [].into() });
         self.update_direct(stream, cx.out);
     }
 

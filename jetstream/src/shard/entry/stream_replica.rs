@@ -114,6 +114,15 @@ impl StreamEntry {
         });
     }
 
+    /// Sets whether a follower subscribes to the stream's subjects ahead of its election. It keeps
+    /// the same subscriptions as the leader. The caller must hold the publishes until then.
+    pub fn stand_by(&mut self, stands_by: bool, cx: &mut ShardContext<'_>) {
+        self.stream.set_stands_by(stands_by);
+        if !self.stream.leads() {
+            self.update_subscriptions(cx);
+        }
+    }
+
     /// Ends a leader's subscriptions for publishes, or makes them again.
     pub fn take_publishes(&mut self, takes: bool, cx: &mut ShardContext<'_>) {
         if takes {

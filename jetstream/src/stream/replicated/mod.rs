@@ -212,6 +212,8 @@ pub(super) struct Replica {
     /// This server unsubscribed before it stepped down, so no successor has got the publishes that
     /// still wait for it.
     has_handed_over: bool,
+    /// This follower is about to succeed its leader, and already subscribes to the stream's subjects.
+    stands_by: bool,
     /// A limit of the configuration has changed, and this server has not proposed that.
     pub(super) has_new_limits: bool,
 }
@@ -298,6 +300,18 @@ impl Stream {
     pub(crate) fn record_hand_over(&mut self) {
         if let Some(replica) = &mut self.replica {
             replica.has_handed_over = true;
+        }
+    }
+
+    /// Whether this replica subscribes to the stream's subjects even if it does not lead.
+    pub(crate) fn stands_by(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.stands_by)
+    }
+
+    /// Sets [`Stream::stands_by`].
+    pub(crate) fn set_stands_by(&mut self, stands_by: bool) {
+        if let Some(replica) = &mut self.replica {
+            replica.stands_by = stands_by;
         }
     }
 

@@ -15,10 +15,10 @@ pub(super) mod read_failure;
 pub(crate) mod repair;
 mod unserved;
 
-use super::checks;
 use super::compaction::{PendingSnapshot, crowds_disk};
 use super::digests::ReplicaDigest;
 use super::propose::propose_all;
+use super::{checks, standby};
 use crate::entries::stream::{StreamOp, encode_all};
 use crate::meta::assignment::StreamAssignment;
 use crate::raft::types::{Entry, EntryKind, Index, PeerId, Term};
@@ -243,6 +243,7 @@ impl StreamReplica {
             }
             GroupEvent::Leads(term) => {
                 self.leads = Some(term);
+                cx.work.standbys.resume(stream);
                 self.leader = Some(cx.own);
                 self.progress.elected_at = cx.time;
                 // Somebody must answer direct gets if it steps down at once.
@@ -258,6 +259,7 @@ impl StreamReplica {
             }
             GroupEvent::Follows => {
                 cx.work.stream_drains.forget(self.id);
+                standby::pass_on(stream, cx);
                 if self.leads.take().is_some()
                     && let Some(raft) = cx.groups.raft(self.id)
                 {

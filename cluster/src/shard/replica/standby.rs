@@ -1,0 +1,505 @@
+//! The successor of a stream's leader stands by, so that a hand-over fails no publish.
+//!
+//! The subjects of a stream must have a subscriber at every moment, or a publisher is told "no
+//! responders". So the successor subscribes while the leader still leads, and holds what it
+//! receives. Both get the publishes of that time. When the leader steps down, it sends the digests
+//! of the publishes that it has taken. The successor stores the others once it leads, in the order
+//! of their arrival. The publisher's server does nothing, so it may be a Go server or a leafnode.
+//!
+//! ```text
+//! $JSC.STANDBY.<peer id>:  JSON {account, stream, term, is_final} · LF · u64 digests
+//! ```
+//!
+//! The reply to the first message is [`ACCEPTED`] or empty. The final message has the digests.
+//!
+//! Invariant: a held publish is stored only by the leader of the very next term, and only if the
+//! final message has arrived and does not list the publish. Without that proof the publish is
+//! dropped, and not refused: another leader may have stored it.
+
+use super::Replicas;
+use super::streams::{StreamReplica, StreamReplicas};
+use crate::links::leafnodes::rules::without_route;
+use crate::raft::Time;
+use crate::raft::types::{PeerId, Term};
+use crate::shard::{ClusterContext, is_over_after};
+use jetstream::headers;
+use jetstream::intervention::Intervention;
+use jetstream::shard::{GroupId, Incoming, NoRequester, StreamId, Target};
+use jetstream::stream::Stream;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use xxhash_rust::xxh64::xxh64;
+
+pub(crate) const PREFIX: &str = "$JSC.STANDBY.";
+/// The reply of a successor that has subscribed.
+pub(super) const ACCEPTED: &[u8] = b"1";
+/// How long a successor stands by. A hand-over takes milliseconds, and over a second only if the
+/// successor has a backlog of entries to apply.
+const MAX_STANDBY: Time = Time::from_secs(4);
+/// How long a new leader waits for the final message. Its predecessor may have died.
+const MAX_FINAL_WAIT: Time = Time::from_millis(250);
+/// How long a publish can be on its way to the successor after the leader has taken it: longer than
+/// a stalled route stays open.
+const DUPLICATES_FOR: Time = Time::from_secs(120);
+/// The bytes that a shard holds, and what a publish takes besides its own.
+const MAX_HELD_BYTES: usize = 64 << 20;
+const OVERHEAD: usize = 256;
+/// The publishes that a leader takes during a hand-over. It leaves later ones to its successor.
+const MAX_DIGESTS: usize = 65_536;
+/// How often a successor checks whether it leads.
+const INTERVAL: Time = Time::from_millis(2);
+
+#[derive(Serialize, Deserialize)]
+struct Notice {
+    account: String,
+    stream: String,
+    /// The term of the leader that hands over.
+    term: u64,
+    is_final: bool,
+}
+
+/// A leader that has asked its successor to stand by.
+struct Recording {
+    successor: PeerId,
+    term: Term,
+    digests: Vec<u8>,
+}
+
+/// A successor that stands by.
+struct Holding {
+    group: GroupId,
+    /// The term of the leader that hands over.
+    term: Term,
+    until: Time,
+    publishes: VecDeque<Incoming>,
+    has_final_notice: bool,
+    /// This server leads, and passes the held publishes to the stream.
+    is_releasing: bool,
+}
+
+/// The publishes that a former leader has taken, and that have not arrived here yet.
+#[derive(Default)]
+struct Duplicates {
+    /// How often each digest is expected.
+    counts: BTreeMap<u64, u32>,
+    until: Time,
+}
+
+/// Both sides of the hand-overs of one shard; see the module.
+#[derive(Default)]
+pub(super) struct Standbys {
+    recording: BTreeMap<StreamId, Recording>,
+    holding: BTreeMap<StreamId, Holding>,
+    held_bytes: usize,
+    duplicates: BTreeMap<StreamId, Duplicates>,
+    /// The streams whose publishes another server has got too. Until this server leads them, it must
+    /// not even refuse what its inbox still has.
+    ignored: BTreeSet<StreamId>,
+    due: Time,
+}
+
+impl Standbys {
+    /// When [`tick`] has something to do; `None` if no stream stands by.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        (!self.holding.is_empty()).then_some(self.due)
+    }
+
+    /// Whether publishes from the last hand-over still wait here.
+    pub(super) fn is_holding(&self, stream: StreamId) -> bool {
+        self.holding.contains_key(&stream)
+    }
+
+    /// Whether this leader's successor may be standing by.
+    pub(super) fn is_recording(&self, stream: StreamId) -> bool {
+        self.recording.contains_key(&stream)
+    }
+
+    /// Forgets the request of a leader whose successor has declined.
+    pub(super) fn declined(&mut self, stream: StreamId) {
+        self.recording.remove(&stream);
+    }
+
+    /// Lets a stream take publishes again, because it leads or has left its group.
+    pub(super) fn resume(&mut self, stream: StreamId) {
+        self.ignored.remove(&stream);
+    }
+
+    /// Returns whether a former leader has taken a publish, which is then expected once less.
+    fn take_duplicate(&mut self, stream: StreamId, publish: &Incoming) -> bool {
+        let Some(duplicates) = self.duplicates.get_mut(&stream) else { return false };
+        let Entry::Occupied(mut count) = duplicates.counts.entry(digest(publish)) else {
+            return false;
+        };
+        *count.get_mut() -= 1;
+        if *count.get() == 0 {
+            count.remove();
+        }
+        if duplicates.counts.is_empty() {
+            self.duplicates.remove(&stream);
+        }
+        true
+    }
+
+    /// Decides whether the stream gets a publish, and records it for a successor if so.
+    fn passes(&mut self, stream: StreamId, publish: &Incoming) -> bool {
+        if self.take_duplicate(stream, publish) || self.ignored.contains(&stream) {
+            return false;
+        }
+        let Some(Recording { digests, .. }) = self.recording.get_mut(&stream) else { return true };
+        let has_room = digests.len() < MAX_DIGESTS * size_of::<u64>();
+        if has_room {
+            digests.extend(digest(publish).to_le_bytes());
+        }
+        has_room
+    }
+}
+
+/// Identifies a publish on both servers. A gateway's prefix of the reply subject and the headers of
+/// a trace depend on the way that the publish has taken.
+fn digest(publish: &Incoming) -> u64 {
+    let id = headers::value(&publish.header, headers::MESSAGE_ID).unwrap_or_default();
+    let parts = [&publish.subject[..], without_route(&publish.reply), id, &publish.payload[..]];
+    parts.into_iter().fold(0, |seed, part| xxh64(part, seed))
+}
+
+fn size(publish: &Incoming) -> usize {
+    let Incoming { subject, reply, header, payload } = publish;
+    OVERHEAD + subject.len() + reply.len() + header.len() + payload.len()
+}
+
+/// The subject on which a server gets the notices. Every stream shard subscribes.
+pub(crate) fn subject(peer: PeerId) -> String {
+    format!("{PREFIX}{peer}")
+}
+
+/// Takes a publish for a stream. Returns the publish if the stream is to get it now.
+pub(crate) fn admit(
+    stream: StreamId,
+    publish: Incoming,
+    cx: &mut ClusterContext<'_>,
+) -> Option<Incoming> {
+    let standbys = &mut cx.work.standbys;
+    let Some(holding) = standbys.holding.get_mut(&stream) else {
+        return standbys.passes(stream, &publish).then_some(publish);
+    };
+
+    let is_releasing = holding.is_releasing;
+    if standbys.held_bytes < MAX_HELD_BYTES {
+        standbys.held_bytes += size(&publish);
+        holding.publishes.push_back(publish);
+    } else {
+        report_dropped(stream, &publish, cx);
+    }
+    // Two leave for each that comes, so that no flood keeps the queue from emptying.
+    if is_releasing && release_next(stream, cx) {
+        release_next(stream, cx);
+    }
+    None
+}
+
+/// Asks the successor of a stream's leader to stand by. Its answer goes to `reply`.
+pub(super) fn request(
+    replica: &StreamReplica,
+    successor: PeerId,
+    reply: &str,
+    cx: &mut ClusterContext<'_>,
+) {
+    let Some(raft) = cx.groups.raft(replica.id()) else { return };
+    let recording = Recording { successor, term: raft.hard_state().term, digests: Vec::new() };
+    send(replica.stream(), &recording, Some(reply), cx);
+    cx.work.standbys.recording.insert(replica.stream(), recording);
+}
+
+/// Sends the final message, if the leader has asked its successor to stand by. The stream gets no
+/// further publishes.
+pub(super) fn pass_on(stream: StreamId, cx: &mut ClusterContext<'_>) {
+    if let Some(recording) = cx.work.standbys.recording.remove(&stream) {
+        cx.work.standbys.ignored.insert(stream);
+        send(stream, &recording, None, cx);
+    }
+}
+
+/// Sends the first message, which has a `reply` subject, or the final one.
+fn send(stream: StreamId, recording: &Recording, reply: Option<&str>, cx: &mut ClusterContext<'_>) {
+    let Some(key) = cx.engine.entry(stream).map(|entry| entry.key()) else { return };
+    let notice = Notice {
+        account: key.account,
+        stream: key.name,
+        term: recording.term.0,
+        is_final: reply.is_none(),
+    };
+    let payload = [json!(notice).to_string().as_bytes(), b"\n", &recording.digests].concat();
+    cx.send_request(&subject(recording.successor), reply.unwrap_or_default(), &payload);
+}
+
+/// Handles a leader's message on its successor.
+pub(super) fn received(message: &Incoming, replicas: &Replicas, cx: &mut ClusterContext<'_>) {
+    let mut parts = message.payload.splitn(2, |byte| *byte == b'\n');
+    let notice = parts.next().and_then(|json| serde_json::from_slice::<Notice>(json).ok());
+    let (Some(notice), Some((digests, []))) = (notice, parts.next().map(<[u8]>::as_chunks::<8>))
+    else {
+        return cx.out.warn_rate_limited("JetStream cluster got a malformed notice of a hand-over");
+    };
+    if !cx.shard.holds(&notice.account, &notice.stream) {
+        return;
+    }
+
+    let term = Term(notice.term);
+    let replica = cx.engine.hosted(&notice.account, &notice.stream);
+    let replica = replica.and_then(|stream| replicas.of_stream(stream));
+    if !notice.is_final {
+        let accepts = replica.is_some_and(|replica| stand_by(replica, term, cx));
+        return cx.send_response(&message.reply, if accepts { ACCEPTED } else { b"" });
+    }
+
+    let Some(stream) = replica.map(StreamReplica::stream) else { return };
+    let standbys = &mut cx.work.standbys;
+    let Some(holding) = standbys.holding.get_mut(&stream).filter(|it| it.term == term) else {
+        return;
+    };
+    if !std::mem::replace(&mut holding.has_final_notice, true) && !digests.is_empty() {
+        let duplicates = standbys.duplicates.entry(stream).or_default();
+        duplicates.until = cx.time + DUPLICATES_FOR;
+        for digest in digests.iter().take(MAX_DIGESTS) {
+            *duplicates.counts.entry(u64::from_le_bytes(*digest)).or_default() += 1;
+        }
+    }
+}
+
+/// Subscribes to a stream's subjects, if this server would accept the lead. Returns whether it did.
+fn stand_by(replica: &StreamReplica, term: Term, cx: &mut ClusterContext<'_>) -> bool {
+    let (group, stream) = (replica.id(), replica.stream());
+    let accepts = cx.groups.raft(group).is_some_and(|raft| {
+        raft.hard_state().term == term
+            && raft.leader().is_some_and(|leader| leader != cx.own)
+            && raft.accepts_transfer()
+    });
+    if !accepts || cx.work.standbys.is_holding(stream) {
+        return false;
+    }
+
+    let holding = Holding {
+        group,
+        term,
+        until: cx.time + MAX_STANDBY,
+        publishes: VecDeque::new(),
+        has_final_notice: false,
+        is_releasing: false,
+    };
+    cx.work.standbys.holding.insert(stream, holding);
+    cx.with_stream(stream, |it, cx| it.stand_by(true, cx));
+    true
+}
+
+/// Lets the successors that lead store what they hold, and ends the hand-overs that have failed.
+pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+    let standbys = &mut cx.work.standbys;
+    if cx.time < standbys.due {
+        return;
+    }
+    standbys.due = cx.time + INTERVAL;
+    standbys.duplicates.retain(|_, duplicates| cx.time < duplicates.until);
+
+    let mut released = 0;
+    for stream in standbys.holding.keys().copied().collect::<Vec<_>>() {
+        let Some(holding) = cx.work.standbys.holding.get_mut(&stream) else { continue };
+        let leads = streams.get(&holding.group).is_some_and(StreamReplica::leads);
+        let is_serving = leads && cx.engine.stream(stream).is_some_and(Stream::leads);
+        let may_succeed = cx.groups.raft(holding.group).is_some_and(|raft| {
+            let term = raft.hard_state().term;
+            let is_next = term.0 == holding.term.0.saturating_add(1);
+            term == holding.term || (is_next && raft.leader().is_none_or(|it| it == cx.own))
+        });
+        holding.is_releasing = is_serving && may_succeed && holding.has_final_notice;
+        if is_serving {
+            holding.until = holding.until.min(cx.time + MAX_FINAL_WAIT);
+        }
+
+        if holding.is_releasing {
+            while !is_over_after(released, cx.out) && release_next(stream, cx) {
+                released += 1;
+            }
+            if cx.work.standbys.is_holding(stream) {
+                cx.work.standbys.due = cx.time;
+            }
+        } else if !may_succeed || holding.until <= cx.time {
+            stop_holding(stream, cx);
+            if !leads {
+                cx.work.standbys.ignored.insert(stream);
+            }
+        }
+    }
+}
+
+/// Passes the oldest held publish to its stream. Returns `false` if none was left, which ends the
+/// hand-over.
+fn release_next(stream: StreamId, cx: &mut ClusterContext<'_>) -> bool {
+    let standbys = &mut cx.work.standbys;
+    let Some(publish) = standbys.holding.get_mut(&stream).and_then(|it| it.publishes.pop_front())
+    else {
+        stop_holding(stream, cx);
+        return false;
+    };
+    standbys.held_bytes -= size(&publish);
+    if standbys.passes(stream, &publish)
+        && let Some(account) = cx.engine.stream(stream).map(|it| it.account().to_owned())
+    {
+        cx.engine.received(
+            Target::Publish(stream),
+            &account,
+            publish,
+            &NoRequester,
+            cx.now,
+            cx.out,
+        );
+    }
+    true
+}
+
+/// Stops standing by, and drops the publishes that are still held.
+fn stop_holding(stream: StreamId, cx: &mut ClusterContext<'_>) {
+    let Some(holding) = cx.work.standbys.holding.remove(&stream) else { return };
+    for publish in holding.publishes {
+        cx.work.standbys.held_bytes -= size(&publish);
+        if !cx.work.standbys.take_duplicate(stream, &publish) {
+            report_dropped(stream, &publish, cx);
+        }
+    }
+    cx.with_stream(stream, |it, cx| it.stand_by(false, cx));
+}
+
+fn report_dropped(stream: StreamId, publish: &Incoming, cx: &mut ClusterContext<'_>) {
+    if let Some(stream) = cx.engine.stream(stream) {
+        cx.out.intervene(stream.account(), Intervention::FailedHandOver, &publish.subject);
+    }
+}
+
+/// Forgets a stream that leaves its group. The stream may go on unreplicated.
+pub(super) fn forget(stream: StreamId, cx: &mut ClusterContext<'_>) {
+    stop_holding(stream, cx);
+    cx.work.standbys.resume(stream);
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::script::{numbers, text};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::util::random::Random;
+    use serde_json::json;
+    use std::time::Duration;
+
+    const STEP_DOWN: &str = "$JS.API.STREAM.LEADER.STEPDOWN.S";
+
+    /// Four servers with a slow network and slow disks. The stream `S` is on three of them.
+    fn slow_cluster(seed: u64) -> TestCluster {
+        let mut cluster = TestCluster::new(4);
+        cluster.add_stream(json!({}));
+        cluster.reports_no_responders = true;
+        let transit = cluster.transit();
+        transit.random = Random::new(seed);
+        transit.delay = Duration::from_millis(1 + seed * 4);
+        transit.job_time = (0..4).map(|server| (server, Duration::from_millis(10))).collect();
+        cluster
+    }
+
+    /// Publishes from every server for 400 ms, and calls `change` after the first 50. Each publisher
+    /// has its own subject and numbers its messages. Returns the replies.
+    fn publish_through(
+        cluster: &mut TestCluster,
+        mut change: impl FnMut(&mut TestCluster),
+    ) -> Vec<String> {
+        let inboxes = [0, 1, 2, 3].map(|server| cluster.subscribe(server, &format!("r{server}.*")));
+        for number in 0..80 {
+            if number == 10 {
+                change(cluster);
+            }
+            for server in 0..4 {
+                let reply = format!("r{server}.{number}");
+                cluster.publish(server, "s.a", &reply, "", &format!("{server} {number}"));
+            }
+            cluster.run_for(Duration::from_millis(5));
+        }
+        cluster.seconds(6);
+        let replies = inboxes.into_iter().flat_map(|inbox| cluster.take(inbox));
+        replies.map(|reply| text(&reply.header) + &text(&reply.payload)).collect()
+    }
+
+    /// The numbers of one publisher's stored messages.
+    fn stored_from(content: &[String], server: usize) -> Vec<String> {
+        let own = content.iter().filter_map(|it| it.strip_prefix(&format!("{server} ")));
+        own.map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn a_step_down_or_lame_duck_mode_stores_every_publish_once_and_in_order() {
+        for seed in 0..4 {
+            let mut cluster = slow_cluster(seed);
+            if seed == 3 {
+                cluster.shorten_turns();
+            }
+            let leader = cluster.leading("S");
+            let replies = publish_through(&mut cluster, |cluster| match seed % 2 {
+                0 => cluster.drive_all(leader, |it, now, out| _ = it.enter_lame_duck(now, out)),
+                _ => cluster.publish(0, STEP_DOWN, "nobody", "", ""),
+            });
+            let failed: Vec<_> =
+                replies.iter().filter(|it| !it.starts_with(r#"{"stream""#)).collect();
+            assert!(failed.is_empty() && replies.len() >= 320, "seed {seed}: {failed:?}");
+            assert_ne!(cluster.leading("S"), leader);
+            let content = cluster.content("S");
+            (0..4).for_each(|server| assert_eq!(stored_from(&content, server), numbers(0..80)));
+        }
+    }
+
+    #[test]
+    fn equal_publishes_without_a_reply_subject_are_counted() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let leader = cluster.leading("S");
+        cluster.publish(0, STEP_DOWN, "nobody", "", "");
+        for _ in 0..100 {
+            cluster.run_for(Duration::from_millis(1));
+            cluster.publish(0, "s.a", "", "", "same");
+        }
+        cluster.seconds(1);
+        assert_ne!(cluster.leading("S"), leader);
+        assert_eq!(cluster.content("S").len(), 100);
+    }
+
+    #[test]
+    fn a_hand_over_that_fails_stores_no_publish_twice_and_leaves_no_subscription() {
+        for loses_final_notice in [true, false] {
+            let mut cluster = slow_cluster(1);
+            let leader = cluster.leading("S");
+            let subscribers = |cluster: &TestCluster| {
+                let has_subject = |it: &usize| {
+                    cluster.subjects_of(*it, false).iter().any(|it| it.starts_with("s."))
+                };
+                (0..4).filter(has_subject).count()
+            };
+            publish_through(&mut cluster, |cluster| {
+                cluster.publish(0, STEP_DOWN, "nobody", "", "");
+                cluster.run_until(|cluster| subscribers(cluster) == 2);
+                if loses_final_notice {
+                    cluster.mute(&[super::PREFIX]);
+                } else {
+                    cluster.kill(leader, false);
+                }
+            });
+            cluster.leading("S");
+            assert_eq!(subscribers(&cluster), 1);
+            assert!(
+                cluster.log().contains("transfer of its stream's leadership"),
+                "{}",
+                cluster.log()
+            );
+
+            cluster.send("s.a", "", "last");
+            let mut content = cluster.content("S");
+            content.sort();
+            assert!(content.windows(2).all(|pair| pair[0] != pair[1]), "{content:?}");
+            assert_eq!(content.last().map(String::as_str), Some("last"));
+        }
+    }
+}
