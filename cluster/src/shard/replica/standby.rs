@@ -156,12 +156,24 @@ impl Standbys {
     }
 }
 
-/// Identifies a publish on both servers. A gateway's prefix of the reply subject and the headers of
-/// a trace depend on the way that the publish has taken.
+/// Identifies a publish on both servers. The other headers are left out, because those of a trace
+/// depend on the way that the publish has taken.
 fn digest(publish: &Incoming) -> u64 {
     let id = headers::value(&publish.header, headers::MESSAGE_ID).unwrap_or_default();
-    let parts = [&publish.subject[..], without_route(&publish.reply), id, &publish.payload[..]];
+    let parts = [&publish.subject[..], shared_part(&publish.reply), id, &publish.payload[..]];
     parts.into_iter().fold(0, |seed, part| xxh64(part, seed))
+}
+
+/// The part of a reply subject that is the same on every server. A gateway adds a prefix, and so does
+/// a stream import on each receiving server: `_R_.<random>.<id of the exporter>.`.
+fn shared_part(reply: &[u8]) -> &[u8] {
+    let reply = without_route(reply);
+    let Some(rest) = reply.strip_prefix(b"_R_.") else { return reply };
+    match rest.splitn(3, |byte| *byte == b'.').nth(2) {
+        // A service import's subject has two tokens here, and a third if its latency is tracked.
+        Some(original) if original != b"T" => without_route(original),
+        _ => reply,
+    }
 }
 
 fn size(publish: &Incoming) -> usize {
@@ -450,6 +462,19 @@ mod tests {
             assert_ne!(cluster.leading("S"), leader);
             let content = cluster.content("S");
             (0..4).for_each(|server| assert_eq!(stored_from(&content, server), numbers(0..80)));
+        }
+    }
+
+    #[test]
+    fn the_prefix_of_a_stream_import_is_no_part_of_a_digest() {
+        for (reply, shared) in [
+            ("_INBOX.a.1", "_INBOX.a.1"),
+            ("_R_.aB3xYz.7._INBOX.a.1", "_INBOX.a.1"),
+            ("_R_.Qr5tUv.12.reply", "reply"),
+            ("_R_.aB3xYz.k9LmNo", "_R_.aB3xYz.k9LmNo"),
+            ("_R_.aB3xYz.k9LmNo.T", "_R_.aB3xYz.k9LmNo.T"),
+        ] {
+            assert_eq!(text(super::shared_part(reply.as_bytes())), shared);
         }
     }
 
