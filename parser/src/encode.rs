@@ -126,6 +126,14 @@ pub fn no_responders(out: &mut impl BufMut, reply: &[u8], sid: &[u8], subject: &
     out.put_slice(b"\r\n");
 }
 
+/// Writes a message without a body to the subscription `sid`. `header` is a complete header block.
+pub fn status(out: &mut impl BufMut, subject: &[u8], sid: &[u8], header: &[u8]) {
+    let len = Decimal::new(header.len() as u64);
+    hmsg_line(out, subject, sid, b"", len.as_bytes(), len.as_bytes());
+    out.put_slice(header);
+    out.put_slice(b"\r\n");
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,7 +15,6 @@ use jetstream::admission::{Cause, Receiver};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{self, TryRecvError};
 use std::time::Duration;
 
 struct Rig {
@@ -288,43 +287,6 @@ fn a_leafnode_names_the_ack_subject_of_a_consumer_here_only_with_permission() {
     }
 }
 
-/// Between the end of JetStream and that of the link, such a pull got no reply.
-#[test]
-fn a_hub_that_stops_ends_the_pulls_that_a_leafnode_still_sends() {
-    let mut rig = Rig::new("leafnodes { port: 1 }");
-    let hello = "CONNECT {\"name\":\"edge\",\"headers\":true}\r\nLS+ work\r\n";
-    let leaf = rig.connect(Listener::Leaf, hello);
-    let body = r#"{"batch":3,"expires":2000000000,"idle_heartbeat":1000000000}"#;
-    let pull = format!("LMSG $JS.hub.API.CONSUMER.MSG.NEXT.S.c work {}\r\n{body}\r\n", body.len());
-    assert!(!rig.ask(leaf, &pull).contains("NATS/1.0"));
-
-    assert!(rig.server.core().lifetime.begin_shutdown());
-    let output = rig.ask(leaf, &pull);
-    assert!(output.contains("409 Server Shutdown\r\nNats-Pending-Messages: 3\r\n"), "{output}");
-}
-
-/// The pulls of the last round trip were lost with the connection, and their workers stalled.
-#[test]
-fn a_hub_that_stops_withdraws_its_domain_and_waits_for_a_round_trip() {
-    let mut rig = Rig::new(
-        r#"leafnodes { port: 1 }
-        mappings { "$JS.hub.API.CONSUMER.>": "$JS.API.CONSUMER.>" }"#,
-    );
-    let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\"}\r\nPONG\r\n");
-    let _before_its_login = rig.connect(Listener::Leaf, "");
-
-    let (done, all_done) = mpsc::channel();
-    rig.server.reactors.notify_all(|| ReactorMessage::DrainLeafnodes(done.clone()));
-    drop(done);
-    let output = rig.ask(leaf, "");
-    let withdrawn = output.find("LS- $JS.hub.API.CONSUMER.>\r\n");
-    assert!(withdrawn.is_some() && withdrawn < output.find("PING\r\n"), "{output}");
-    assert_eq!(all_done.try_recv(), Err(TryRecvError::Empty));
-
-    rig.ask(leaf, "PONG\r\n");
-    assert_eq!(all_done.try_recv(), Err(TryRecvError::Disconnected));
-}
-
 /// The empty status of a pull deleted the stream that its reply subject named.
 #[test]
 fn no_answer_reaches_the_api_under_any_name() {
@@ -369,23 +331,6 @@ fn no_answer_reaches_the_api_under_any_name() {
     let request = rig.ask(victim, "");
     let reply = request.split(' ').find(|word| word.starts_with("_R_.")).expect("a request");
     assert!(!rig.ask(victim, &format!("PUB {reply} 0\r\n\r\n")).contains("DELETE"));
-}
-
-#[test]
-fn a_hub_that_stops_ends_a_pull_only_for_its_sender() {
-    let mut rig = Rig::new("leafnodes { port: 1 }");
-    let bystander = rig.client("SUB jobs.* 1\r\n");
-    let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\",\"headers\":true}\r\n");
-    rig.ask(leaf, "LS+ jobs.own\r\n");
-    assert!(rig.server.core().lifetime.begin_shutdown());
-
-    let body = r#"{"batch":3,"expires":30000000000,"idle_heartbeat":1000000000}"#;
-    let size = body.len();
-    for (reply, is_ended) in [("jobs.own", true), ("jobs.other", false)] {
-        let pull = format!("LMSG $JS.API.CONSUMER.MSG.NEXT.S.c {reply} {size}\r\n{body}\r\n");
-        assert_eq!(rig.ask(leaf, &pull).contains("409 Server Shutdown"), is_ended, "{reply}");
-        assert_eq!(rig.ask(bystander, ""), "", "{reply}");
-    }
 }
 
 #[test]

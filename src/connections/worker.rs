@@ -4,7 +4,7 @@ use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
 use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
 use crate::base::tls::verifier::{self, Refusal};
-use crate::connections::client::Client;
+use crate::connections::client::{Client, TIMER_PULLS};
 use crate::connections::http;
 use crate::connections::links::gateway::connection::Gateway;
 use crate::connections::links::gateway::manager::DialedGateway;
@@ -67,9 +67,6 @@ pub enum ReactorMessage {
     LameDuck,
     /// Stop accepting gateways, and close the inbound ones.
     CloseInboundGateways,
-    /// Withdraw JetStream from the accepted leafnodes. The sender and its clones are dropped when
-    /// their requests in transit have arrived.
-    DrainLeafnodes(mpsc::Sender<()>),
     /// Close everything and end.
     Shutdown,
 }
@@ -516,6 +513,9 @@ impl Service for Worker {
 
     fn timer(&mut self, conn: &mut Connection, io: &mut Io<'_>, kind: u8) {
         match conn {
+            Connection::Client(c) if kind == TIMER_PULLS => {
+                c.pulls_timer(&mut self.fanout, &mut self.traffic, io);
+            }
             Connection::Client(c) => c.timer(io, kind),
             Connection::Mqtt(connection) => connection.timer(&mut self.reactor_context(), io, kind),
             Connection::Http(connection) => connection.timer(io, kind),
@@ -708,13 +708,6 @@ impl Service for Worker {
                         && gateway.is_inbound()
                     {
                         gateway.link_state.close(io, ClosedState::ServerShutdown);
-                    }
-                });
-            }
-            ReactorMessage::DrainLeafnodes(done) => {
-                core.for_each(self, |_, conn, io| {
-                    if let Connection::Leaf(leaf) = conn {
-                        leaf.begin_drain(io, &done);
                     }
                 });
             }

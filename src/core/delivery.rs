@@ -17,6 +17,7 @@ mod imports;
 mod links;
 mod overflow;
 mod owned;
+mod pulls;
 mod queues;
 mod replies;
 mod routed_replies;
@@ -31,8 +32,8 @@ use crate::core::account::{Account, TrafficBatch};
 use crate::core::internal::{Endpoint, NotTaken};
 use crate::core::latency::Requests;
 use crate::core::message_trace::{Tracer, Undelivered};
-use crate::core::peers::ClientShared;
 use crate::core::peers::mqtt::MqttReceiver;
+use crate::core::peers::{ClientShared, Traits};
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _, steps};
 use bytes::Bytes;
@@ -677,9 +678,6 @@ impl Fanout {
         }
         if message.routed_by().starts_with(b"$JS.") && is_for_all {
             any |= self.serve_fallback(stager, account, (matched, any), origin, message, share);
-            if !any || account.has_hub_pulls() {
-                self.follow_leafnode_pull(stager, account, any, origin, message);
-            }
         }
         Delivered { any }
     }
@@ -891,6 +889,34 @@ impl Fanout {
             return false;
         }
 
+        if traits.owns_pulls() {
+            return self
+                .serve_pull_owner::<COUNTS>(stager, account, sub, client, origin, message, share);
+        }
+        self.stage_for_client::<COUNTS>(
+            stager,
+            account,
+            sub,
+            (client, traits),
+            origin,
+            message,
+            share,
+        )
+    }
+
+    /// The part of [`Fanout::serve_client_as`] that follows the decision to deliver.
+    #[allow(clippy::too_many_arguments)] // Those of `serve_client`.
+    #[inline(always)]
+    fn stage_for_client<const COUNTS: bool>(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        sub: &Arc<Subscription>,
+        (client, traits): (&Arc<ClientShared>, Traits),
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
         let (count, max) = if COUNTS { (sub.count(), sub.max()) } else { (0, 0) };
         let last = max > 0 && count >= max;
         if last {

@@ -5,7 +5,7 @@ use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
 use crate::connections::worker::ReactorMessage;
 use crate::core::delivery::Kind;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a shutdown waits for MQTT connections to close and for their sessions to be stored.
@@ -13,8 +13,6 @@ const MAX_WILL_WAIT: Duration = Duration::from_secs(1);
 /// The time between closing clients and closing the gateways that bring their replies. A client
 /// that reconnects sends requests at once, and backs off for long if a reply is lost.
 const GATEWAY_PAUSE: Duration = Duration::from_millis(500);
-/// How long a shutdown waits for a round trip to its leafnodes.
-const MAX_LEAFNODE_WAIT: Duration = Duration::from_millis(500);
 
 impl Server {
     /// Stops the server: listeners are closed, connections flushed and closed, threads ended.
@@ -31,9 +29,6 @@ impl Server {
         }
         self.close_mqtt_clients();
         self.hand_over_leadership();
-        if let Some(jetstream) = self.services().jetstream() {
-            jetstream.drain_pulls();
-        }
         if self.core().client_count() > 0 && self.receives_for_cluster() {
             // The other clusters dial another server while the clients are still here.
             self.connections().reactors.notify_all(|| ReactorMessage::CloseInboundGateways);
@@ -58,30 +53,13 @@ impl Server {
         }
 
         // Stop services while connections are still open: JetStream notifies waiting pull requests.
-        self.stop_jetstream_and_drain();
+        self.services().stop_jetstream();
         self.core().lifetime.close_inboxes();
         self.connections().reactors.notify_all(|| ReactorMessage::Shutdown);
         self.core().lifetime.join_threads();
         log_notice!(self.core().log, "Server Exiting..");
 
         self.core().lifetime.end_shutdown();
-    }
-
-    /// Stops JetStream. A single hub then waits for the pull requests that its leafnodes have sent.
-    /// A member of a cluster does not: its clients have other servers to go to.
-    fn stop_jetstream_and_drain(&self) {
-        let is_single =
-            self.services().jetstream().is_some_and(|it| it.settings().clustered.is_none());
-        self.services().stop_jetstream();
-        if !is_single || self.core().links.of_kind(Kind::Leaf).is_empty() {
-            return;
-        }
-
-        let (done, all_done) = mpsc::channel();
-        self.connections().reactors.notify_all(|| ReactorMessage::DrainLeafnodes(done.clone()));
-        drop(done);
-        // A leafnode may be out of reach.
-        let _ = all_done.recv_timeout(MAX_LEAFNODE_WAIT);
     }
 
     /// Closes the MQTT connections while JetStream and links can still take their wills.

@@ -84,6 +84,29 @@ fn only_a_pull_for_a_consumer_that_does_not_exist_finds_no_responder() {
     assert_eq!(client.request(NEXT, r#"{"batch":1,"expires":50000000}"#).status(), Some(408));
 }
 
+/// The pull of each former connection stayed, because the client's inbox had interest again.
+#[test]
+fn a_worker_that_reconnects_with_the_same_inbox_has_one_waiting_pull() {
+    let cluster = Cluster::start(3);
+    let mut admin = cluster.client(0);
+    admin.create_stream(json!({ "name": "S", "subjects": ["s"], "num_replicas": 3 }));
+    admin.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+
+    // Each connection stays open, as if its server had not noticed the end yet.
+    let pull = br#"{"batch":2,"expires":600000000000,"idle_heartbeat":300000000000}"#;
+    let _connections = [0, 1, 2].map(|server| {
+        let mut worker = cluster.client(server);
+        worker.subscribe("work");
+        worker.send(NEXT, "work", &[], pull);
+        worker.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 1 }));
+        worker
+    });
+    for _ in 0..3 {
+        admin.publish("s", "job");
+    }
+    admin.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 0, "num_pending": 1 }));
+}
+
 /// A server sends `409 Server Shutdown` right before it closes its routes. A peer whose next write
 /// failed did not read on.
 #[test]

@@ -288,9 +288,10 @@ fn copies_in_both_directions_resume_after_the_connection_was_down() {
     }
 }
 
-/// Workers waited for missed heartbeats: neither of the first statuses makes them pull again.
+/// Workers waited for missed heartbeats: their own connections stay up, and neither "no responders"
+/// nor `409 Server Shutdown` makes them pull again.
 #[test]
-fn a_leafnode_ends_the_pulls_that_its_hub_has_missed_or_forgotten() {
+fn a_pull_behind_a_leafnode_outlasts_a_cut_link_and_a_restart_of_the_hub() {
     run_cases(&[("cut", false), ("restart", true)], 2, |&restarts| {
         let port = Port::reserve();
         let link = Proxy::to(port.address);
@@ -303,37 +304,35 @@ fn a_leafnode_ends_the_pulls_that_its_hub_has_missed_or_forgotten() {
         worker.create_stream(json!({ "name": "S" }));
         worker.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
         let next = worker.api_subject("CONSUMER.MSG.NEXT.S.c");
-        let pull = br#"{"batch":3,"expires":600000000000,"idle_heartbeat":300000000000}"#;
-        let mut bystander = leaf.client(0);
+        let pull = br#"{"batch":2,"expires":600000000000,"idle_heartbeat":300000000000}"#;
+        worker.send(&next, "work", &[], pull);
+        hub.client(0).publish("S", "first");
+        assert_eq!(worker.next_message().text(), "first");
 
         if restarts {
-            worker.send(&next, "work", &[], pull);
-            worker.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 1 }));
             hub.stop(0);
-            assert!(worker.next_message().header.contains("409 Server Shutdown"));
-            hub.launch(0);
         } else {
             link.cut();
-            leaf.wait_for_monitor(0, "/leafz", json!({ "leafnodes": 0 }));
-            // The worker may have no permission to publish on its reply subjects.
-            for reply in ["jobs", "work"] {
-                bystander.subscribe(reply);
-                worker.send(&next, reply, &[], pull);
-            }
-            assert_eq!(worker.next_message().status(), Some(503));
+        }
+        leaf.wait_for_monitor(0, "/leafz", json!({ "leafnodes": 0 }));
+        worker.send(&next, "work", &[], pull);
+        if restarts {
+            hub.launch(0);
+        } else {
             link.heal();
         }
 
-        let ended = worker.next_message();
-        assert!(ended.header.contains("409 Leadership Change"), "{ended:?}");
-        assert_eq!(ended.value("Nats-Pending-Messages"), if restarts { "0" } else { "3" });
-        assert_eq!(worker.next_message().status(), Some(408));
-        hub.client(0).publish("S", "job");
-        assert_eq!(worker.fetch("S", "c").text(), "job");
-
-        bystander.subscribe("last");
-        bystander.send("last", "", &[], b"");
-        assert_eq!(bystander.next_message().subject, "last");
+        let mut producer = hub.client(0);
+        for job in ["second", "third", "fourth", "surplus"] {
+            producer.publish("S", job);
+        }
+        for job in ["second", "third", "fourth"] {
+            let message = std::iter::repeat_with(|| worker.next_message())
+                .find(|message| message.status() != Some(100))
+                .expect("an endless iterator");
+            assert_eq!((message.status(), message.text()), (None, job.to_owned()));
+        }
+        producer.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 0, "num_pending": 1 }));
     });
 }
 

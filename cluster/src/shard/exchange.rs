@@ -334,8 +334,7 @@ impl ClusterContext<'_> {
 
         for (shard, part) in parts.into_iter().enumerate().skip(self.shard.first) {
             if !part.is_empty() || origin != Origin::Log {
-                self.shards.command(shard, move |state, cx| {
-                    state.held_requests.follow(&part, cx);
+                self.shards.command(shard, move |_, cx| {
                     cx.take_changes(part, origin);
                 });
             }

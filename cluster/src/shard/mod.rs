@@ -242,20 +242,6 @@ impl ServerShard {
         })
     }
 
-    /// Withdraws the unreplicated consumers' interest in pull requests from the other servers. Only
-    /// for a server that stops: in lame duck mode these consumers go on.
-    pub fn retract_pulls(&mut self, now: Timestamp, out: &mut dyn Host) {
-        if let Some((_, mut cx)) = self.split(now, out) {
-            replica::stream_drains::retract_pulls(&mut cx);
-        }
-    }
-
-    /// Whether pull requests from before [`ServerShard::retract_pulls`] may still arrive.
-    pub fn awaits_pulls(&self) -> bool {
-        let cluster = self.cluster.as_deref();
-        cluster.is_some_and(|it| replica::stream_drains::awaits_pulls(&it.services.work))
-    }
-
     /// Sets whether this server extends its hub's domain, as a leafnode connection of the system
     /// account has shown. For the meta shard.
     pub fn set_extends_domain(&mut self, extends: bool, now: Timestamp, out: &mut dyn Host) {
@@ -567,7 +553,6 @@ impl ClusterState {
             subjects.extend(["$JSC.SI.>", "$JSC.CI.>", lists].map(str::to_owned));
             subjects.extend([
                 cx.groups.heartbeat_subject(),
-                assets::parked_pulls::subject(cx.own),
                 replica::pull_requests::WAKE_SUBJECT.to_owned(),
                 replica::pull_requests::subject(cx.own),
                 replica::streams::repair::subject(cx.own),
@@ -747,9 +732,6 @@ impl ClusterState {
                     let consumer = control::asset(&stream.account, &stream.name, Some(&name));
                     self.held_requests.hold(consumer, *request, cx);
                 }
-                ShardEvent::PullsChanged(id, is_copied) => {
-                    self.held_requests.copies.changed(id, is_copied, cx.time);
-                }
                 ShardEvent::Reached(id, is_synced) => {
                     if let Some(replica) = replicas.stream_mut(id) {
                         replica.end_snapshot(is_synced, cx);
@@ -811,8 +793,6 @@ impl ClusterState {
             self.router.deadline(),
             (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
             self.held_requests.deadline(),
-            self.held_requests.parked.deadline(),
-            self.held_requests.copies.deadline(),
             self.watchers.deadline(),
         ];
         let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);
@@ -831,8 +811,6 @@ impl ClusterState {
             publish_credit::received(&message.payload, cx);
         } else if subject.starts_with(groups::partners::PREFIX) {
             cx.groups.heartbeat_received(&message.payload, cx.time);
-        } else if subject.starts_with(assets::parked_pulls::PREFIX) {
-            self.held_requests.received_from_peer(&message.payload, cx);
         } else if !self.assets.replicas_mut().on_message(subject, message, cx) {
             lists::info_requested(subject, message, &self.assets, cx);
         }

@@ -83,9 +83,6 @@ impl Consumer {
             Mode::Pull(pull) => {
                 pull.waiting.clock_stepped(step);
                 step.shift([&mut pull.last_used, &mut pull.last_checked]);
-                if let Some(lost) = &mut pull.lost {
-                    step.shift(&mut lost.due);
-                }
                 if let Some(pin) = &mut pull.pin {
                     step.shift([&mut pin.since].into_iter().chain(&mut pin.deadline));
                 }

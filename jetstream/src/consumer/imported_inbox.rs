@@ -16,6 +16,8 @@ use std::time::Duration;
 const IMPORT_REPLY_PREFIX: &[u8] = b"_R_.";
 /// The prefix of client libraries' inboxes. The rest is random.
 const INBOX_PREFIX: &str = "_INBOX";
+/// Longer than the inboxes of client libraries.
+const MAX_INBOX_BYTES: usize = 256;
 /// How long after its request an inbox without interest is looked up again.
 const RECHECK_AFTER: Duration = Duration::from_millis(100);
 
@@ -53,7 +55,7 @@ impl ImportedInbox {
         }
         let json = headers::value(header, headers::REQUEST_INFO)?;
         let mut inbox: ImportedInbox = serde_json::from_slice(json).ok()?;
-        if inbox.subject.len() > super::lost_pulls::MAX_REPLY_BYTES
+        if inbox.subject.len() > MAX_INBOX_BYTES
             || !inbox.subject.starts_with(INBOX_PREFIX)
             || !interest.is_importer(&inbox.account)
         {

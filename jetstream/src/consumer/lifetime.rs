@@ -192,7 +192,7 @@ impl Consumer {
             return false;
         }
         if self.has_moved {
-            self.interrupt_requests();
+            self.interrupt_requests(now);
         } else {
             self.advise(Event::Deleted, now);
             self.end_all_requests(|_| "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned());

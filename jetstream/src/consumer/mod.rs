@@ -45,7 +45,6 @@ mod flow_control;
 mod imported_inbox;
 mod inactivity;
 mod lifetime;
-mod lost_pulls;
 mod num_pending;
 mod pacing;
 mod pending;
@@ -53,6 +52,8 @@ mod pending_scan;
 mod priority;
 mod progress;
 mod pull;
+mod pull_owner;
+mod pull_tag;
 mod push;
 mod redelivery;
 mod replicated;
@@ -111,12 +112,17 @@ pub use effect::{ConsumerEffect, Delivery};
 pub use index::FilterIndex;
 pub use info::ConsumerInfo;
 pub use num_pending::{Count, Counted};
+pub use pull_owner::{
+    OwnerEffect, PublishedPull, PullAction, PullOutcome, PullOwner, RECEIVERS_INTERVAL,
+    ReceiverChange, StatusAction,
+};
+pub use pull_tag::{PULL_OWNER, PullTag};
 pub use replicated::ConsumerOp;
 pub(crate) use sourcing::OUTDATED_THRESHOLD;
 pub use subject_order::{Index, Indexing};
 use subjects::Names;
 pub use subjects::{AckFormat, ConsumerContext};
-pub use unserved::{Failure, MovingPulls, OpenPull, Unserved, Wanted};
+pub use unserved::{Failure, OpenPull, Unserved};
 
 /// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {
@@ -275,7 +281,6 @@ struct Pull {
     /// When waiting requests were last checked for expiry.
     last_checked: Timestamp,
     pin: Option<Box<priority::Pin>>,
-    lost: Option<Box<lost_pulls::LostPulls>>,
 }
 
 impl Consumer {
@@ -295,13 +300,7 @@ impl Consumer {
             let max = usize::try_from(config.max_waiting).unwrap_or(0);
             let ranked = config.priority_policy == PriorityPolicy::Prioritized;
             let waiting = WaitingQueue::new(max, ranked);
-            Mode::Pull(Pull {
-                waiting,
-                last_used: turn.now,
-                last_checked: turn.now,
-                pin: None,
-                lost: None,
-            })
+            Mode::Pull(Pull { waiting, last_used: turn.now, last_checked: turn.now, pin: None })
         };
 
         let mut consumer = Consumer {
@@ -490,12 +489,8 @@ impl Consumer {
             return None;
         }
         let of_mode = match &self.mode {
-            Mode::Push(push) => [push.heartbeat, None, None],
-            Mode::Pull(pull) => [
-                pull.next_check(),
-                pull.lost_deadline(),
-                pull.pin.as_ref().and_then(|pin| pin.deadline),
-            ],
+            Mode::Push(push) => [push.heartbeat, None],
+            Mode::Pull(pull) => [pull.next_check(), pull.pin.as_ref().and_then(|pin| pin.deadline)],
         };
         [
             self.pending_deadline,
@@ -547,9 +542,6 @@ impl Consumer {
             Mode::Pull(pull) => {
                 let pin = pull.pin.as_ref().and_then(|pin| pin.deadline);
                 let waiting = pull.next_check();
-                if is_due(pull.lost_deadline()) {
-                    self.check_lost(turn);
-                }
                 if is_due(pin) {
                     self.pin_timed_out(now);
                 }

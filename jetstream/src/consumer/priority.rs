@@ -4,7 +4,7 @@ use super::advisory::Event;
 use super::delivery::{PIN_ID, Stall};
 use super::pull_request::PriorityRequest;
 use super::wait_queue::Served;
-use super::{Consumer, ConsumerOp, Mode, MovingPulls, Pull, Turn};
+use super::{Consumer, ConsumerOp, Mode, Pull, Turn};
 use crate::config::PriorityPolicy;
 use crate::headers;
 use crate::util::time::Timestamp;
@@ -12,8 +12,8 @@ use bytes::Bytes;
 use std::time::Duration;
 
 pub(super) const PIN_ID_LEN: usize = 22;
-/// In a request that a leader passes on: the nanoseconds until its pin times out.
-const PIN_TIME_LEFT: &str = "Nats-Pin-Time-Left";
+/// In a former leader's status, and in the resent request: the nanoseconds until the pin times out.
+pub(super) const PIN_TIME_LEFT: &str = "Nats-Pin-Time-Left";
 
 /// The pinned client, which alone receives messages.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -76,9 +76,8 @@ impl Consumer {
                 Verdict::End(status) => {
                     let Mode::Pull(pull) = &mut self.mode else { return Err(Stall::Idle) };
                     let request = pull.waiting.remove_front().ok_or(Stall::Idle)?;
-                    match status {
-                        Some(status) => self.end_request(&request, status),
-                        None => pull.record_lost(&request.open_pull(), turn.now),
+                    if let Some(status) = status {
+                        self.end_request(&request, status);
                     }
                 }
             }
@@ -175,23 +174,16 @@ impl Consumer {
         self.advise(Event::Pinned { account, group, id }, now);
     }
 
-    /// The header with which the `moving` requests tell the next leader of the pin.
-    pub(super) fn pin_header(&self, moving: MovingPulls, now: Timestamp) -> Bytes {
-        let Mode::Pull(Pull { pin: Some(pin), .. }) = &self.mode else { return Bytes::new() };
-        let mut header = Vec::new();
-        // A client that is told of the change may forget its pin, which would then hold back all.
-        if moving == MovingPulls::All {
-            headers::append(&mut header, PIN_ID, &pin.id);
-        }
-        if let Some(deadline) = pin.deadline {
-            let left = deadline.saturating_since(now).as_nanos();
-            headers::append(&mut header, PIN_TIME_LEFT, &left.to_string());
-        }
-        header.into()
+    /// The header lines that tell the next leader of the pin, through the owners of the waiting
+    /// requests. Empty without a pin.
+    pub(crate) fn pin_fields(&self, now: Timestamp) -> String {
+        let Mode::Pull(Pull { pin: Some(pin), .. }) = &self.mode else { return String::new() };
+        let left = pin.deadline.map_or(Duration::ZERO, |at| at.saturating_since(now)).as_nanos();
+        format!("{PIN_ID}: {}\r\n{PIN_TIME_LEFT}: {left}\r\n", pin.id)
     }
 
-    /// Takes over the former leader's pin from the first request that names it: one that the leader
-    /// has passed on does so in its `header`, one of the pinned client by its id.
+    /// Takes over the former leader's pin from the first request that names it: a resent request
+    /// does so in its `header`, and a request of the pinned client by its id.
     pub(super) fn inherit_pin(&mut self, request: &PriorityRequest, header: &[u8], now: Timestamp) {
         let named = headers::value(header, PIN_ID).unwrap_or(request.id.as_bytes());
         let Some(id) = self.inheritable_pin().filter(|id| id.as_bytes() == named) else { return };
@@ -256,7 +248,7 @@ impl Consumer {
         }
     }
 
-    /// The pinned client asked again, unless the `header` shows that its request has only moved.
+    /// The pinned client asked again, unless the `header` shows that its request was only resent.
     pub(super) fn keep_pin(&mut self, group: &str, header: &[u8], now: Timestamp) {
         if pin_time_left(header).is_some() {
             return;
@@ -293,7 +285,7 @@ impl Consumer {
     }
 }
 
-fn pin_time_left(header: &[u8]) -> Option<Duration> {
+pub(super) fn pin_time_left(header: &[u8]) -> Option<Duration> {
     let nanos = std::str::from_utf8(headers::value(header, PIN_TIME_LEFT)?).ok()?;
     nanos.parse().ok().map(Duration::from_nanos)
 }

@@ -2,12 +2,9 @@
 
 use super::imported_inbox::ImportedInbox;
 use super::pull_request::PullRequest;
-use super::subjects::next_subscription;
-use super::unserved::LOST_PULL;
+use super::pull_tag::{PullTag, REPLACES, RESENT, has_flag, tagged};
 use super::wait_queue::{Served, WaitingRequest};
-use super::{
-    Consumer, ConsumerEffect, Mode, MovingPulls, Pull, ReplyInterest, Turn, Unserved, Wanted,
-};
+use super::{Consumer, ConsumerEffect, Mode, Pull, ReplyInterest, Turn, Unserved};
 use crate::config::PriorityPolicy;
 use crate::duration;
 use crate::headers;
@@ -23,7 +20,7 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
 
 /// So many waiting requests are visited whenever a client asks: the default `max_waiting`.
-pub(super) const MAX_ALWAYS_CHECKED: usize = 512;
+const MAX_ALWAYS_CHECKED: usize = 512;
 /// The highest rank number of a request.
 const MAX_PRIORITY: i64 = 9;
 
@@ -79,18 +76,23 @@ impl Consumer {
             return Err("412 Required Api Level".to_owned());
         }
 
-        let mut request =
+        let request =
             PullRequest::parse(body).map_err(|error| format!("400 Bad Request - {error}"))?;
         let Some(pull) = self.as_pull() else { return Ok(()) };
-        if headers::has_value(header, LOST_PULL) {
-            pull.record_reported(reply, request.wanted(), turn.now);
-            return Ok(());
+        let tag = PullTag::of(header);
+        if let Some(tag) = tag
+            && has_flag(header, REPLACES)
+            && pull.may_check(turn.now)
+        {
+            pull.waiting.remove_replaced(tag);
+            if pull.waiting.len() > MAX_ALWAYS_CHECKED {
+                // This counts as a visit of all requests, which limits how often a client can cause one.
+                self.check_waiting(turn.interest, turn.now, false);
+            }
         }
-        self.replace_lost(reply, &mut request);
 
         self.check_request(&request)?;
         self.check_group(&request, header, turn.now)?;
-        let Some(request) = self.prepare_gap(reply, header, request) else { return Ok(()) };
         self.make_room(turn);
         if request.no_wait {
             self.check_no_wait(turn, &request)?;
@@ -106,6 +108,7 @@ impl Consumer {
         let waiting = WaitingRequest {
             reply: Bytes::copy_from_slice(reply),
             inbox: ImportedInbox::of(reply, header, turn.interest),
+            tag,
             remaining: request.batch,
             delivered: 0,
             bytes: request.max_bytes.max(0),
@@ -125,6 +128,11 @@ impl Consumer {
         }
         pull.last_used = now;
         self.ready = true;
+
+        // The client has already waited for a part of the interval.
+        if next_heartbeat.is_some() && has_flag(header, RESENT) {
+            self.send_status(Bytes::copy_from_slice(reply), self.heartbeat_header());
+        }
         Ok(())
     }
 
@@ -248,15 +256,9 @@ impl Consumer {
             effects.push_back(status(request.reply.clone(), header));
         };
 
-        let mut dropped = Vec::new();
         pull.waiting.retain(|request| {
             if let Some(inbox) = &mut request.inbox {
                 inbox.look_up(interest, now.saturating_since(request.received));
-            }
-            let has_interest = request.has_interest(interest);
-            if !has_interest {
-                // Also if it ends below, because that status is lost.
-                dropped.push(request.open_pull());
             }
             if request.has_expired(now) {
                 send(request, ended(request, "408 Request Timeout"));
@@ -266,7 +268,7 @@ impl Consumer {
                 send(request, "NATS/1.0 404 No Messages\r\n\r\n".to_owned());
                 return false;
             }
-            if !has_interest {
+            if !request.has_interest(interest) {
                 return false;
             }
             if let Some(due) = request.next_heartbeat
@@ -277,23 +279,14 @@ impl Consumer {
             }
             true
         });
-        dropped.iter().for_each(|request| pull.record_lost(request, now));
         pull.waiting.wanted()
     }
 
     /// Drops the requests with this reply subject, which reaches nobody.
-    pub(super) fn drop_requests(&mut self, reply: &[u8], turn: &Turn<'_>) {
-        let Mode::Pull(pull) = &mut self.mode else { return };
-        let mut dropped = Vec::new();
-        pull.waiting.retain(|request| {
-            let stays = request.reply != reply;
-            // A subscriber that may not get the message would ask for it without end.
-            if !stays && !turn.interest.has_interest(reply) {
-                dropped.push(request.open_pull());
-            }
-            stays
-        });
-        dropped.iter().for_each(|request| pull.record_lost(request, turn.now));
+    pub(super) fn drop_requests(&mut self, reply: &[u8]) {
+        if let Mode::Pull(pull) = &mut self.mode {
+            pull.waiting.retain(|request| request.reply != reply);
+        }
     }
 
     /// Tells the client how a request ended, and what was left of it.
@@ -325,52 +318,13 @@ impl Consumer {
         )
     }
 
-    /// Gives up the `moving` requests, so that the next leader serves what is left of them.
-    pub(crate) fn pass_requests_on(&mut self, moving: MovingPulls, now: Timestamp) {
-        let heartbeat = self.heartbeat_header();
-        let subject = Bytes::from(next_subscription(self.stream(), self.name()));
-        let header = self.pin_header(moving, now);
-
-        let Mode::Pull(pull) = &mut self.mode else { return };
-        pull.waiting.retain(|request| {
-            if moving == MovingPulls::WithoutHeartbeats && !request.heartbeat.is_zero() {
-                return true;
-            }
-
-            // The next leader starts the interval anew.
-            if request.next_heartbeat.is_some() {
-                self.effects.push_back(status(request.reply.clone(), heartbeat.clone()));
-            }
-
-            // A `no_wait` request waits only for its first message.
-            let waits = !request.no_wait || request.delivered == 0;
-            let time_left = |at: Timestamp| at.nanos().saturating_sub(now.nanos()).max(1);
-            let rest = PullRequest {
-                expires: request.expires.filter(|_| waits).map(time_left),
-                batch: request.remaining,
-                max_bytes: request.bytes,
-                no_wait: request.no_wait,
-                heartbeat: request.heartbeat,
-                priority: request.priority.take(),
-            };
-            let rest = Unserved::rest_of_pull(
-                subject.clone(),
-                request.reply.clone(),
-                header.clone(),
-                rest,
-            );
-            self.effects.push_back(ConsumerEffect::PassOn(Box::new(rest)));
-            false
-        });
-    }
-
-    /// Gives up the waiting requests. Their clients are told to ask the next leader.
-    pub(super) fn interrupt_requests(&mut self) {
-        let requests = self.with_lost_requests(self.waiting_requests());
+    /// Gives up the waiting requests, which must be repeated for the next leader.
+    pub(super) fn interrupt_requests(&mut self, now: Timestamp) {
+        let (requests, pin_fields) = (self.waiting_requests(), self.pin_fields(now));
         let Mode::Pull(pull) = &mut self.mode else { return };
         pull.waiting.retain(|_| false);
         for request in requests {
-            let request = Unserved::interrupted_pull(request);
+            let request = Unserved::interrupted_pull(request, &pin_fields);
             self.effects.push_back(ConsumerEffect::PassOn(Box::new(request)));
         }
     }
@@ -385,12 +339,6 @@ impl Consumer {
     }
 }
 
-/// The statuses that make a client with heartbeats pull again. nats.go does after the
-/// first. nats.js only takes the counts from that one, and pulls after the second.
-pub(super) fn interruption(Wanted { messages, bytes }: Wanted) -> [String; 2] {
-    [counts("409 Leadership Change", messages, bytes), counts("408 Request Timeout", 0, 0)]
-}
-
 fn status(subject: Bytes, header: String) -> ConsumerEffect {
     ConsumerEffect::Send { subject, reply: Bytes::new(), header: Bytes::from(header) }
 }
@@ -403,5 +351,5 @@ pub(super) fn counts(reason: &str, remaining: i64, bytes: i64) -> String {
 
 /// The header that tells how a request ended.
 pub(super) fn ended(request: &WaitingRequest, reason: &str) -> String {
-    counts(reason, request.remaining, request.bytes)
+    tagged(counts(reason, request.remaining, request.bytes), request.tag)
 }

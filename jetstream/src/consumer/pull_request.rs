@@ -1,6 +1,5 @@
 //! Parsing of pull requests.
 
-use super::Wanted;
 use crate::util::time::Timestamp;
 use parser::compat::json_read;
 use parser::compat::json_read::{INT, Kind, Value};
@@ -146,11 +145,6 @@ impl PullRequest {
             "priority": priority.priority,
         });
         body.to_string()
-    }
-
-    /// The messages and bytes that it asks for.
-    pub(super) fn wanted(&self) -> Wanted {
-        Wanted { messages: self.batch, bytes: self.max_bytes.max(0) }
     }
 
     /// When it ends, if received now.

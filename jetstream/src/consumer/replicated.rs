@@ -232,14 +232,6 @@ impl Consumer {
         }
     }
 
-    /// The pull requests with heartbeats among the first `max` that wait, by reply subject.
-    pub(crate) fn first_counted_requests(&self, max: usize) -> Vec<OpenPull> {
-        let Mode::Pull(pull) = &self.mode else { return Vec::new() };
-        OpenPull::merge(
-            pull.waiting.open_pulls().take(max).filter(|it| it.wanted.is_some()).collect(),
-        )
-    }
-
     /// Whether the consumer has replicas on other servers.
     pub fn is_replica(&self) -> bool {
         self.committed.is_some()

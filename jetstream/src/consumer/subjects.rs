@@ -144,6 +144,16 @@ pub fn is_pull(subject: &[u8]) -> bool {
         || rest.splitn(2, |byte| *byte == b'.').nth(1).is_some_and(|it| it.starts_with(CALL))
 }
 
+/// Whether this is the subject of a pull request under any prefix, such as that of an import.
+#[inline]
+pub fn is_pull_with_any_prefix(subject: &[u8]) -> bool {
+    const CALL: &[u8] = b".CONSUMER.MSG.NEXT";
+    subject.len() > CALL.len()
+        && memchr::memrchr_iter(b'.', subject)
+            .nth(1)
+            .is_some_and(|at| subject[..at].ends_with(CALL))
+}
+
 /// A subscription that shows other servers that a consumer has a leader.
 pub fn leader_subscription(stream: &str, consumer: &str, config: &ConsumerConfig) -> String {
     if config.answers_pulls() {

@@ -7,7 +7,7 @@
 use super::imported_inbox::ImportedInbox;
 use super::priority::PIN_ID_LEN;
 use super::pull_request::PriorityRequest;
-use super::{OpenPull, ReplyInterest, Wanted};
+use super::{OpenPull, PullTag, ReplyInterest};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -28,6 +28,8 @@ pub(super) struct WaitingRequest {
     pub(super) reply: Bytes,
     /// Where they go from there, if the request has come through an import.
     pub(super) inbox: Option<Box<ImportedInbox>>,
+    /// The tag that its owner has given it, if it has an owner.
+    pub(super) tag: Option<PullTag>,
     /// Messages still wanted.
     pub(super) remaining: i64,
     /// Messages delivered.
@@ -70,11 +72,7 @@ impl WaitingRequest {
     }
 
     pub(super) fn open_pull(&self) -> OpenPull {
-        let wanted = Wanted { messages: self.remaining, bytes: self.bytes };
-        OpenPull {
-            reply: self.reply.clone(),
-            wanted: (!self.heartbeat.is_zero()).then_some(wanted),
-        }
+        OpenPull { reply: self.reply.clone(), tag: self.tag }
     }
 
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
@@ -277,6 +275,14 @@ impl WaitingQueue {
         }
     }
 
+    /// Drops the requests that `tag`'s owner, or an earlier connection of its client, has sent.
+    pub(super) fn remove_replaced(&mut self, tag: PullTag) {
+        let is_replaced = |old: &WaitingRequest| old.tag.is_some_and(|old| old.inbox == tag.inbox);
+        if self.requests.iter().any(is_replaced) {
+            self.retain(|request| !is_replaced(request));
+        }
+    }
+
     /// The sum of the messages still wanted.
     pub(super) fn wanted(&self) -> i64 {
         self.requests.iter().fold(0, |sum, request| sum.saturating_add(request.remaining))
@@ -306,6 +312,7 @@ mod tests {
     fn request(reply: &'static str, remaining: i64, priority: Option<i64>) -> WaitingRequest {
         WaitingRequest {
             inbox: None,
+            tag: None,
             reply: Bytes::from_static(reply.as_bytes()),
             remaining,
             delivered: 0,

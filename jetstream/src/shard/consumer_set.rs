@@ -8,7 +8,7 @@ use crate::backup::ConsumerBackup;
 use crate::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
 use crate::consumer::index::filters as filters_of;
 use crate::consumer::store::files::ConsumerDirectory;
-use crate::consumer::{Consumer, Count, Counted, FilterIndex, Index, OpenPull};
+use crate::consumer::{Consumer, Count, Counted, FilterIndex, Index};
 use crate::shard::Unusable;
 use crate::store::Store;
 use crate::stream::{Demand, Stream};
@@ -39,32 +39,11 @@ pub struct ConsumerEntry {
     pub(super) handover: Handover,
     /// The consumer may have run before, here or elsewhere. If it has no state, it has lost it.
     pub(crate) has_run: bool,
-    /// What the cluster knows of an unreplicated consumer's pull requests.
-    pub(super) pulls: PullReport,
     /// On the leader of a replicated consumer: the proposals, and the output that waits for their
     /// commit.
     pub(super) unsent: Option<Box<Unsent>>,
     /// What its info shows of the cluster, if there is one.
     pub(super) cluster: Option<Box<ClusterInfo>>,
-}
-
-/// Decides when an unreplicated consumer raises
-/// [`ShardEvent::PullsChanged`](crate::shard::ShardEvent::PullsChanged): once, until the cluster
-/// has taken the requests.
-#[derive(Default)]
-pub(crate) struct PullReport {
-    /// A request has arrived since the cluster last took them.
-    pub(super) has_new: bool,
-    /// Another server has a copy of some, which any activity may outdate.
-    pub(super) is_copied: bool,
-    is_raised: bool,
-}
-
-impl PullReport {
-    /// Records activity of the consumer, and returns whether to raise the event.
-    pub(super) fn raise(&mut self) -> bool {
-        (self.has_new || self.is_copied) && !std::mem::replace(&mut self.is_raised, true)
-    }
 }
 
 /// A consumer's state while the cluster changes its role.
@@ -96,7 +75,6 @@ impl ConsumerEntry {
             unannounced: false,
             handover,
             has_run: false,
-            pulls: PullReport::default(),
             unsent: None,
             cluster: None,
         }
@@ -115,20 +93,6 @@ impl ConsumerEntry {
     /// Whether its info must wait for a job that counts its messages.
     pub fn is_counting(&self) -> bool {
         self.consumer.wanted_count().is_some()
-    }
-
-    /// Answers [`ShardEvent::PullsChanged`](crate::shard::ShardEvent::PullsChanged): returns up to
-    /// `max` waiting requests with heartbeats, or `None` if there are none and were none before.
-    pub fn take_pulls_to_copy(&mut self, max: usize) -> Option<Vec<OpenPull>> {
-        let pulls = if self.consumer.is_replica() {
-            Vec::new()
-        } else {
-            self.consumer.first_counted_requests(max)
-        };
-        let is_copied = !pulls.is_empty();
-        let before =
-            std::mem::replace(&mut self.pulls, PullReport { is_copied, ..PullReport::default() });
-        (is_copied || before.is_copied).then_some(pulls)
     }
 
     /// Sets what its next infos show of the cluster.

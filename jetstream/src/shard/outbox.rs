@@ -18,9 +18,6 @@ pub enum ShardEvent {
     Inactive(ConsumerId),
     /// A request must wait for the next leader of the stream's consumer of that name.
     Unserved(StreamKey, String, Box<Unserved>),
-    /// The pull requests of an unreplicated consumer may have changed, and whether another server
-    /// has a copy of earlier ones.
-    PullsChanged(ConsumerId, bool),
     /// A mark of [`StreamEntry::mark_stream`](crate::shard::StreamEntry::mark_stream), and whether
     /// the stream's files have everything up to it.
     Reached(GroupId, bool),

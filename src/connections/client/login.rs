@@ -92,6 +92,7 @@ impl Client {
             Notice::Expel(reason, text) => return self.expel(io, reason, text),
             Notice::Refuse => return self.refuse_over_limit(io),
             Notice::AccountChanged => return self.account_changed(io),
+            Notice::PullsInterrupted => return self.arm_pulls_timer(io),
             Notice::PasswordChecked(matches) => self.login.password_checked(&self.shared, matches),
             Notice::AccountFetched(fetched) => self.login.account_fetched(&self.shared, fetched),
             Notice::CalloutReplied(outcome) => self.login.callout_replied(&self.shared, *outcome),

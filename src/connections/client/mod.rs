@@ -6,6 +6,7 @@ mod adapter;
 pub(crate) mod changes;
 pub(crate) mod login;
 mod pre_connect;
+mod pulls;
 mod read_permissions;
 mod reload;
 mod throttle;
@@ -38,6 +39,7 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::is_valid_literal_subject;
 use bytes::Bytes;
 use eventloop::{Cause, CloseReason, DeadlineAction, Input, Io, Recovery, Stall, Taken};
+use jetstream::consumer::subjects::is_pull_with_any_prefix;
 use jetstream::intervention::Intervention;
 use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use jetstream::reserved::Sender;
@@ -60,6 +62,7 @@ const TIMER_OPENING: u8 = 3;
 const TIMER_SUBSCRIPTIONS: u8 = 4;
 const TIMER_EXPIRY: u8 = 5;
 const TIMER_THROTTLE: u8 = 6;
+pub(crate) const TIMER_PULLS: u8 = 7;
 
 /// The longest base delay between CONNECT and the first PING.
 const FIRST_PING_MS: u64 = 2_000;
@@ -246,6 +249,9 @@ impl Client {
         let reason = *self.reason.get_or_insert(reason);
         if first {
             self.notify_closed(reason);
+        }
+        if first && reason == ClosedState::ServerShutdown {
+            self.end_unsent_pulls(io);
         }
         io.close(!reason.skips_flush());
     }
@@ -827,6 +833,12 @@ impl Client {
             return self.publish_confined(fanout, own, io, p, &body, trace);
         }
         if self.admit(own, io, p, trace).is_err() {
+            return;
+        }
+        if !p.reply.is_empty()
+            && is_pull_with_any_prefix(p.subject)
+            && self.publish_pull(fanout, io, p)
+        {
             return;
         }
 

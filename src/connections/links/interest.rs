@@ -262,11 +262,6 @@ impl InterestSender {
         }
     }
 
-    /// Whether the last [`InterestSender::notify`] has left nothing for a later batch.
-    pub(crate) fn has_sent_all(&self) -> bool {
-        self.unread.is_empty()
-    }
-
     /// Stops following all accounts.
     pub(crate) fn end(self) {
         for (account, follower) in self.followed.into_values() {

@@ -469,11 +469,6 @@ impl LinkState {
         self.send(io, encode::PING);
     }
 
-    /// Whether a PING is unanswered.
-    pub(super) fn awaits_pong(&self) -> bool {
-        self.heartbeat.unanswered() > 0
-    }
-
     /// Handles the ping timer: sends a PING if one is due, or closes a stale connection.
     pub fn beat(&mut self, io: &mut Io<'_>) {
         let title = self.title();

@@ -3,7 +3,6 @@
 pub(crate) mod expiry;
 mod fallbacks;
 pub(crate) mod gateway_replies;
-mod hub_pulls;
 pub(crate) mod import_export;
 pub(crate) mod imports;
 pub(crate) mod interest;
@@ -35,7 +34,6 @@ use ::sublist::subject::is_subset_match;
 use expiry::Expiry;
 use fallbacks::Fallbacks;
 use gateway_replies::GatewayReplyMap;
-use hub_pulls::HubPulls;
 use imports::Shadowed;
 use interventions::{Interventions, LogDeadlines};
 use jetstream::rate_limit::RateLimit;
@@ -184,8 +182,6 @@ pub struct Account {
     pub stream_facts: StreamFacts,
     /// The subscriptions that take the messages for consumers without a leader.
     pub fallbacks: Fallbacks,
-    /// The pull requests to end when a leafnode connection to a hub is back.
-    hub_pulls: HubPulls,
     /// The account's message and byte counters.
     pub traffic: Traffic,
     /// Counters of what it exchanges with other servers. A delivering thread holds them until it
@@ -256,7 +252,6 @@ impl Account {
             rate_limits: RateLimits::default(),
             stream_facts: StreamFacts::default(),
             fallbacks: Fallbacks::default(),
-            hub_pulls: HubPulls::default(),
             traffic: Traffic::default(),
             link_traffic: Arc::default(),
             slow_consumers: AtomicI64::new(0),

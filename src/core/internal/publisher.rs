@@ -8,7 +8,6 @@ use crate::core::delivery::{
 };
 use crate::core::peers::link::Link;
 use crate::core::server::ServerCore;
-use crate::core::subscription::Subscription;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
 use jetstream::admission::Cause;
@@ -124,19 +123,6 @@ impl Publisher {
         message: &Outgoing<'_>,
     ) -> bool {
         self.send(account, origin, Sender::OnBehalf, None, message, None)
-    }
-
-    /// Sends a status to one subscription of a client or link, and to no other that matches.
-    pub(crate) fn send_status(
-        &mut self,
-        account: &Arc<Account>,
-        inbox: &Arc<Subscription>,
-        subject: &[u8],
-        header: &[u8],
-    ) {
-        self.fanout.trace = self.server.log.trace_enabled();
-        self.fanout.send_status(&mut self.stager, account, inbox, subject, header);
-        self.finish_message(account);
     }
 
     fn send(

@@ -11,6 +11,7 @@ use crate::core::account::rate_limits::RateLimitInfo;
 use crate::core::auth::delivery_filter::DeliveryFilter;
 use crate::core::auth::permissions::Permissions;
 use crate::core::delivery::Message;
+use crate::core::peers::pulls::OwnedPulls;
 use crate::core::peers::token::UserToken;
 use crate::core::server::{Notice, ServerCore};
 use crate::core::subscription::{Destination, Subscription};
@@ -21,7 +22,7 @@ use parser::encode;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -57,14 +58,15 @@ impl Details {
     }
 }
 
-const TAKES_HEADERS: u8 = 1;
-const HOLDS_DENIED: u8 = 2;
-const TRACKS_REPLIES: u8 = 4;
-const HAS_SHADOWS: u8 = 8;
-const KNOWS_RTT: u8 = 16;
-const HAD_FIRST_PONG: u8 = 32;
-const TAKES_ASYNC_INFO: u8 = 64;
-const HAS_ENDED: u8 = 128;
+const TAKES_HEADERS: u16 = 1;
+const HOLDS_DENIED: u16 = 2;
+const TRACKS_REPLIES: u16 = 4;
+const HAS_SHADOWS: u16 = 8;
+const KNOWS_RTT: u16 = 16;
+const HAD_FIRST_PONG: u16 = 32;
+const TAKES_ASYNC_INFO: u16 = 64;
+const HAS_ENDED: u16 = 128;
+const OWNS_PULLS: u16 = 256;
 
 /// A client gets no round-trip PING this soon after it was accepted, unless it has had its first
 /// PONG: many libraries expect that PONG before anything else.
@@ -72,7 +74,7 @@ const NO_PING_BEFORE: Duration = Duration::from_secs(2);
 
 /// The flags of a connection that delivery needs, read once per message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Traits(u8);
+pub struct Traits(u16);
 
 impl Traits {
     /// Headers were negotiated.
@@ -88,6 +90,11 @@ impl Traits {
     /// Some of its subscriptions have shadows in other accounts.
     pub fn has_shadows(self) -> bool {
         self.0 & HAS_SHADOWS != 0
+    }
+
+    /// The connection has sent pull requests that it [owns](super::pulls).
+    pub fn owns_pulls(self) -> bool {
+        self.0 & OWNS_PULLS != 0
     }
 
     /// A round-trip time was measured or estimated.
@@ -143,7 +150,7 @@ pub struct ClientShared {
     /// When it was accepted.
     pub start: SystemTime,
     /// The bits of `Traits`, read for every message.
-    traits: AtomicU8,
+    traits: AtomicU16,
     /// Messages received, not counting the read in progress.
     pub in_messages: AtomicI64,
     /// Bytes received, not counting the read in progress.
@@ -161,6 +168,8 @@ pub struct ClientShared {
     shadows: Mutex<Option<Box<Shadows>>>,
     /// The permission checks at delivery; `None` for most connections, see [`Traits`].
     delivery_filter: Mutex<Option<Box<DeliveryFilter>>>,
+    /// The pull requests that the connection owns; `None` until its first request.
+    pulls: Mutex<Option<Box<OwnedPulls>>>,
     label: Mutex<ConnectionLabel>,
     details: Mutex<Details>,
     /// Set when another thread wants the connection closed, with the reason.
@@ -204,7 +213,7 @@ impl ClientShared {
             kind: ConnectionType::Standard,
             server,
             start,
-            traits: AtomicU8::new(0),
+            traits: AtomicU16::new(0),
             in_messages: AtomicI64::new(0),
             in_bytes: AtomicI64::new(0),
             last_activity: AtomicU64::new(nanos_since_epoch(start)),
@@ -214,6 +223,7 @@ impl ClientShared {
             subscriptions: Mutex::default(),
             shadows: Mutex::default(),
             delivery_filter: Mutex::new(None),
+            pulls: Mutex::new(None),
             label: Mutex::new(label),
             details: Mutex::new(Details::default()),
             wanted_end: Mutex::new(None),
@@ -304,7 +314,7 @@ impl ClientShared {
         Traits(self.traits.load(Ordering::Relaxed))
     }
 
-    fn set_trait(&self, which: u8, on: bool) {
+    fn set_trait(&self, which: u16, on: bool) {
         if on {
             self.traits.fetch_or(which, Ordering::Relaxed);
         } else {
@@ -397,6 +407,16 @@ impl ClientShared {
     pub fn takes_reply(&self, subject: &[u8]) -> bool {
         let mut filter = self.delivery_filter.lock();
         filter.as_mut().is_some_and(|filter| filter.takes_reply(subject, Instant::now()))
+    }
+
+    /// Calls `f` with the connection's pull requests. `f` must not deliver a message, which may
+    /// need the same lock.
+    pub(crate) fn with_pulls<R>(&self, f: impl FnOnce(&mut OwnedPulls) -> R) -> R {
+        let mut pulls = self.pulls.lock();
+        f(pulls.get_or_insert_with(|| {
+            self.set_trait(OWNS_PULLS, true);
+            Box::new(OwnedPulls::new())
+        }))
     }
 
     /// Records activity of the client at that time, in nanoseconds since the epoch.
@@ -533,6 +553,9 @@ impl ClientShared {
                 entry.remove();
             }
         }
+        if self.traits().owns_pulls() {
+            self.with_pulls(|pulls| pulls.remove(sub));
+        }
         if self.traits().has_shadows() {
             let shadows =
                 self.shadows.lock().as_mut().and_then(|all| all.by_sub.remove(&address(sub)));
@@ -589,6 +612,8 @@ impl ClientShared {
 
     /// Removes and returns all subscriptions.
     pub fn forget_all(&self) -> Vec<Arc<Subscription>> {
+        self.set_trait(OWNS_PULLS, false);
+        *self.pulls.lock() = None;
         if self.traits().has_shadows() {
             let shadows = self.shadows.lock().take().unwrap_or_default();
             remove_shadows(shadows.by_sub.into_values().flatten());

@@ -11,6 +11,7 @@ mod link_limits;
 mod link_log;
 mod links;
 pub(crate) mod mqtt;
+pub(crate) mod pulls;
 pub(crate) mod token;
 
 pub use client::{ClientShared, Details, Traits};

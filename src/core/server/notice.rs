@@ -21,6 +21,8 @@ pub enum Notice {
     CalloutReplied(Box<Outcome>),
     /// The connection's account has changed.
     AccountChanged,
+    /// A status has made the connection's pull requests due for a repetition.
+    PullsInterrupted,
 }
 
 /// Carries notices to reactors.

@@ -294,16 +294,6 @@ impl Handle {
         self.wait_while(ServerShard::is_handing_over);
     }
 
-    /// In a cluster, has the other servers keep the pull requests for the consumers that stop with
-    /// this one. Returns when those in transit have arrived, so that the stop can end them.
-    pub fn drain_pulls(&self) {
-        if self.settings.clustered.is_some()
-            && self.call_all(|member, now, out| member.retract_pulls(now, out)).is_some()
-        {
-            self.wait_while(|member, _| member.awaits_pulls());
-        }
-    }
-
     /// Waits while any shard `is_busy`, for [`MAX_HAND_OVER`] at most.
     fn wait_while(&self, is_busy: fn(&ServerShard, Timestamp) -> bool) {
         let deadline = Instant::now() + MAX_HAND_OVER;

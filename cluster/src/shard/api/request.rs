@@ -11,7 +11,6 @@ use jetstream::api::decode::{Object, looks_like_json};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::{Response, Success};
 use jetstream::api::subjects::Call;
-use jetstream::config::AckPolicy;
 use jetstream::headers;
 use jetstream::shard::{CompletedRequest, Incoming, Level, Requester as Sender, Target};
 use serde::Serialize;
@@ -191,14 +190,7 @@ impl<'a> Request<'a> {
         call: &Call<'_>,
         cx: &mut ClusterContext<'_>,
     ) {
-        let verdict = match cx.meta.check_available(asset, cx.nodes) {
-            // nats.js replaces an ordered consumer only after this reply. Told "offline", it waits
-            // for the server's return, which may never come.
-            Err(error) if error.is(ErrorKind::ConsumerOffline) && is_replaceable(asset, cx) => {
-                Err(ErrorKind::ConsumerNotFound.into())
-            }
-            verdict => verdict,
-        };
+        let verdict = cx.meta.check_available(asset, cx.nodes);
         self.refuse_as_meta_leader(call, verdict, cx);
     }
 
@@ -223,18 +215,6 @@ impl<'a> Request<'a> {
         let sender = RequestInfo(&self.info);
         cx.engine.received(Target::Api, &self.account, message, &sender, cx.now, cx.out);
     }
-}
-
-/// Whether an asset is a consumer that keeps nothing which its client does not know, on a stream
-/// that can take another.
-fn is_replaceable(asset: &Asset, cx: &ClusterContext<'_>) -> bool {
-    let Asset { account, stream, consumer: Some(name) } = asset else { return false };
-    let Some(assigned) = cx.meta.planned().consumer(account, stream, name) else { return false };
-    let config = &assigned.consumer.config;
-    let parent = Asset { consumer: None, ..asset.clone() };
-    config.ack_policy == AckPolicy::None
-        && !config.is_durable()
-        && cx.meta.check_available(&parent, cx.nodes).is_ok()
 }
 
 /// The header in which the client's server says who is asking.
@@ -298,18 +278,17 @@ mod tests {
         assert_refused(&cluster.call_as_system("INFO", Value::Null), 10039, "");
     }
 
+    /// Told "not found", nats-pure created a second consumer, and then got every update twice.
     #[test]
-    fn only_an_ordered_consumer_is_not_found_while_its_server_is_down() {
-        for (policy, durable, code) in
-            [("none", "", 10014), ("none", "w", 10119), ("all", "", 10119)]
-        {
+    fn a_consumer_is_offline_while_its_server_is_down() {
+        for (policy, durable) in [("none", ""), ("none", "w"), ("all", "")] {
             let mut cluster = TestCluster::with_stream(json!({}));
             let config = json!({ "name": "w", "durable_name": durable, "ack_policy": policy, "num_replicas": 1 });
             cluster.add_consumer(config);
             let host = cluster.leader("S.w");
             cluster.kill(host, false);
             cluster.seconds(20);
-            assert_refused(&cluster.info("S.w"), code, "");
+            assert_refused(&cluster.info("S.w"), 10119, "");
         }
     }
 

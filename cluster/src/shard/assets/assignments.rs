@@ -26,9 +26,7 @@ use crate::meta::group::Group;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
-use crate::shard::meta::lost_watchers;
 use crate::shard::monitor::log::ClusterLog;
-use crate::shard::replica::pull_requests;
 use crate::shard::replica::reads::{Reads, is_strong};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
@@ -750,25 +748,16 @@ impl Hosting {
             None
         });
         let is_restart = attempt.is_starting && cx.started_after(new.created.to_timestamp());
-        let start = match initial {
-            Some(state) if lost_watchers::starts_over(&config, state.delivered) => {
-                (None, Some(StreamSequence::ZERO))
-            }
+        let start = if is_restart && config.mem_storage {
             // It loses its state at every restart, and would repeat all messages each time.
-            initial if is_restart && config.mem_storage => {
-                (initial, cx.engine.entry(stream).map(StreamEntry::last_at_open))
-            }
-            initial => (initial, (is_restart || !is_creation).then_some(StreamSequence::ZERO)),
+            (initial, cx.engine.entry(stream).map(StreamEntry::last_at_open))
+        } else {
+            (initial, (is_restart || !is_creation).then_some(StreamSequence::ZERO))
         };
         let hosted = cx.with_stream(stream, |it, cx| {
             it.host_consumer(&new.name, config, new.created, is_replica, start, cx)
         });
         let id = ready!(hosted.ok_or(ErrorKind::StreamNotFound)?)?;
-        if lost_watchers::has_lost_position(new, is_restart)
-            && let Some(entry) = cx.engine.consumer_mut(id)
-        {
-            entry.expect_gap();
-        }
 
         let marker = ScaleDownMarker::of(&consumer, cx.engine);
         ready!(self.retire_consumer_log(id, marker, group, attempt, assets, cx))?;
@@ -776,9 +765,6 @@ impl Hosting {
 
         let running = assets.replicas().group_id(id);
         if running.is_none() {
-            if is_replica && was_running {
-                pull_requests::pass_on(id, cx);
-            }
             ready!(convert_consumer(id, is_replica, || Ok(()), cx))?;
         }
         match running {

@@ -1,24 +1,24 @@
 //! Pull requests and acknowledgements for consumers that have no leader at the moment.
 //!
 //! Only a consumer's leader subscribes to them. Between two leaders, the server on which such a
-//! message finds no subscription holds it, whether it has a replica or not, and publishes it again
-//! when a leader has subscribed. A leader that hands over does the same with the pull requests that
-//! wait there. The next leader sees ordinary requests, so it may be a Go server.
+//! message finds no subscription holds it, whether it has a replica or not, until a leader has
+//! subscribed. A former leader does the same with the statuses that end its pull requests, because
+//! a Go server refuses a repeated request while there is no leader. [`Unserved`] says what is sent
+//! then.
 //!
 //! A server that starts does not know its consumers yet. Until it does, its meta shard holds the
 //! requests for any consumer ([`StartFallback`]).
 //!
-//! Invariant: a request is forwarded, ended or parked, once. Those of a consumer are forwarded in
+//! Invariant: a request is forwarded or ended, once. Those of a consumer are forwarded in
 //! order, and those of an account take at most [`MAX_BYTES`].
 
-use super::parked_pulls::ParkedPulls;
+use super::watchers::is_watcher_on;
 use crate::meta::Change;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::Asset;
 use crate::meta::nodes::Nodes;
 use crate::raft::Time;
 use crate::shard::control::asset;
-use crate::shard::replica::pull_copies::PullCopies;
 use crate::shard::replica::pull_requests::WAKE_SUBJECT;
 use crate::shard::{ClusterContext, Settings};
 use jetstream::consumer::subjects::{
@@ -29,7 +29,7 @@ use jetstream::consumer::{Failure, Unserved};
 use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Several elections. The client of a pull request is then told to ask again.
+/// Several elections. The owner of a pull request then repeats the request.
 const MAX_WAIT: Time = Time::from_secs(5);
 /// The bytes of one account's requests on a shard: some 25,000 pulls or acknowledgements.
 const MAX_BYTES: usize = if cfg!(test) { 256 << 10 } else { 8 << 20 };
@@ -51,8 +51,6 @@ pub(crate) struct HeldRequests {
     turns: VecDeque<Asset>,
     bytes_by_account: BTreeMap<String, usize>,
     due: Time,
-    pub parked: ParkedPulls,
-    pub copies: PullCopies,
     pub start: StartFallback,
 }
 
@@ -188,20 +186,6 @@ impl HeldRequests {
         self.hold(consumer, Unserved::of(message), cx);
     }
 
-    /// Takes the pull requests that another server has copied or left to this one.
-    pub(crate) fn received_from_peer(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) {
-        if payload.starts_with(b"{") {
-            self.copies.received(payload, &mut self.parked, cx);
-        } else {
-            self.parked.received(payload, cx);
-        }
-    }
-
-    /// Follows changes of the assignments.
-    pub(crate) fn follow(&mut self, changes: &[Change], cx: &ClusterContext<'_>) {
-        changes.iter().for_each(|change| self.copies.follow(change, &mut self.parked, cx));
-    }
-
     /// Holds a request until its consumer has a leader, or ends it if there is no room.
     pub(crate) fn hold(&mut self, consumer: Asset, request: Unserved, cx: &mut ClusterContext<'_>) {
         let account = &consumer.account;
@@ -212,7 +196,7 @@ impl HeldRequests {
             cx.out.warn_rate_limited(&format!(
                 "JetStream drops requests of account '{account}': too many wait for consumer leaders"
             ));
-            return held.end(&consumer, Err(Failure::Unavailable), &mut self.parked, cx);
+            return held.end(&consumer, Err(Failure::Unavailable), cx);
         }
 
         self.bytes_by_account.insert(account.clone(), bytes);
@@ -224,8 +208,6 @@ impl HeldRequests {
 
     /// Forwards the requests whose consumers have leaders, and ends those that wait in vain.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
-        self.copies.tick(&mut self.parked, cx);
-        self.parked.tick(cx);
         if self.deadline().is_none_or(|due| cx.time < due) {
             return;
         }
@@ -240,8 +222,6 @@ impl HeldRequests {
         for _ in 0..self.turns.len() {
             self.check_next(Time::MAX, cx);
         }
-        self.copies.stop(cx);
-        self.parked.stop(cx);
     }
 
     /// Checks the consumer whose turn it is. Only requests that may wait beyond `limit` stay.
@@ -251,10 +231,12 @@ impl HeldRequests {
         let Some(bytes) = self.bytes_by_account.get_mut(&consumer.account) else { return };
 
         let leader = find_leader(&consumer, cx);
-        let may_wait = leader == Err(Failure::NoLeader);
-        for held in requests.extract_if(.., |held| !may_wait || held.until <= limit) {
+        let waits = |held: &Held| {
+            limit < held.until && leader.is_err_and(|failure| held.request.waits_through(failure))
+        };
+        for held in requests.extract_if(.., |held| !waits(held)) {
             *bytes -= held.request.size();
-            held.end(&consumer, leader, &mut self.parked, cx);
+            held.end(&consumer, leader, cx);
         }
 
         if *bytes == 0 {
@@ -269,38 +251,20 @@ impl HeldRequests {
 }
 
 impl Held {
-    fn end(
-        self,
-        consumer: &Asset,
-        leader: Result<(), Failure>,
-        parked: &mut ParkedPulls,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    fn end(self, consumer: &Asset, leader: Result<(), Failure>, cx: &mut ClusterContext<'_>) {
         let account = &consumer.account;
-        if let Some((reply, wanted)) = self.request.counted_pull() {
-            // Behind a broken route, the leader may reach a client that this server cannot.
-            let moves = leader.is_ok() && self.request.is_pull() && cx.nodes.is_impaired(cx.own);
-            if !moves && !cx.out.reaches(account, reply) {
-                return parked.park(consumer.clone(), reply, wanted, cx.time);
-            }
-            // "No responders" does not make its client pull again.
-            if leader == Err(Failure::Unavailable) && !self.request.was_accepted() {
-                parked.park(consumer.clone(), reply, wanted, cx.time);
-            }
-        }
-
         let waited = cx.time.saturating_sub(self.since);
         // Not from the stream's client, which does not get its own messages: this server may lead.
         let from = ClientId::API;
         match leader {
-            Ok(()) => self.request.forward(waited, |it| _ = cx.out.send(account, from, it)),
+            Ok(()) => self.request.forward(|it| _ = cx.out.send(account, from, it)),
             Err(why) => self.request.fail(why, waited, |it| _ = cx.out.send(account, from, it)),
         }
     }
 }
 
 /// Checks that a request for the consumer would reach its leader.
-pub(super) fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure> {
+fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure> {
     let name = consumer.consumer.as_deref().ok_or(Failure::Deleted)?;
     if cx.shards.is_meta_shard() && cx.meta.assignments().is_recovering() {
         let subject = next_subscription(&consumer.stream, name);
@@ -311,18 +275,21 @@ pub(super) fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(
     // The meta shard holds requests for consumers that may never have existed.
     let absent = if cx.shards.is_meta_shard() { Failure::Unavailable } else { Failure::Deleted };
     let assigned = cx.meta.assignments().consumer(&consumer.account, &consumer.stream, name);
-    let config = &assigned.ok_or(absent)?.consumer.config;
-    let subject = leader_subscription(&consumer.stream, name, config);
+    let assigned = assigned.ok_or(absent)?;
+    let subject = leader_subscription(&consumer.stream, name, &assigned.consumer.config);
     if cx.out.has_literal_interest(&consumer.account, subject.as_bytes()) {
         return Ok(());
     }
 
     let (group, _) = cx.meta.assigned_group(consumer, cx.nodes).ok_or(Failure::Deleted)?;
-    // "No responders" makes a client replace an ordered consumer. A server in lame duck mode counts
-    // as offline, but is just moving its watchers.
+    // A server in lame duck mode counts as offline, but is just moving its watchers.
     let runs = |peer| cx.nodes.is_online(peer) || cx.has_extensions(peer);
-    let is_down = !group.is_replicated() && !group.peers.iter().any(|it| runs(*it));
-    Err(if is_down { Failure::Unavailable } else { Failure::NoLeader })
+    if group.is_replicated() || group.peers.iter().any(|peer| runs(*peer)) {
+        return Err(Failure::NoLeader);
+    }
+    // The client of a watcher can go on with a new consumer, so it should not wait.
+    let is_watcher = group.peers.iter().any(|peer| is_watcher_on(*peer, assigned));
+    Err(if is_watcher { Failure::Unavailable } else { Failure::ServerDown })
 }
 
 #[cfg(test)]
@@ -367,7 +334,7 @@ mod tests {
         assert_eq!(statuses(&mut cluster, short), [timeout]);
         assert!(cluster.take(long).is_empty());
         cluster.seconds(4);
-        assert_eq!(statuses(&mut cluster, long), ["409 Leadership Change"]);
+        assert_eq!(statuses(&mut cluster, long), ["503"]);
 
         let last = cluster.pull("c", json!({ "batch": 1 }));
         cluster.api(0, "CONSUMER.DELETE.S.c", "");
@@ -378,15 +345,17 @@ mod tests {
     #[test]
     fn an_account_has_limited_room_and_gets_it_back() {
         let mut cluster = leaderless();
-        let inbox = cluster.subscribe(0, "many");
+        // Requests have no owner if their replies go to another server.
+        let inbox = cluster.subscribe(1, "many");
         let refused = [(); 2].map(|()| {
             for _ in 0..2_000 {
                 cluster.publish(0, "$JS.API.CONSUMER.MSG.NEXT.S.c", "many", "", "1");
             }
-            cluster.seconds(6);
-            let statuses = statuses(&mut cluster, inbox);
-            assert_eq!(statuses.len(), 2_000);
-            statuses.iter().filter(|status| *status == "503").count()
+            cluster.seconds(1);
+            let refused = cluster.take(inbox).len();
+            cluster.seconds(5);
+            assert_eq!(refused + cluster.take(inbox).len(), 2_000);
+            refused
         });
         assert!(refused[0] == refused[1] && (1..2_000).contains(&refused[0]), "{refused:?}");
     }

@@ -14,7 +14,6 @@ pub(crate) mod leadership;
 pub(crate) mod migration;
 pub(crate) mod orphan_sweeper;
 pub(crate) mod orphans;
-pub(crate) mod parked_pulls;
 pub(crate) mod registry;
 pub(crate) mod replies;
 pub(crate) mod restore;

@@ -18,7 +18,6 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
-use crate::shard::replica::pull_requests;
 use jetstream::config::AckPolicy;
 use jetstream::shard::{AssetId, ConsumerId};
 use jetstream::types::{SequencePair, StreamSequence};
@@ -32,7 +31,7 @@ pub(crate) const SUBJECT: &str = "$SYS.JSC.CONSUMER.ASSIGNMENT.MOVE";
 const MAX_WAIT: Time = Time::from_secs(2);
 /// How often the moves are looked at, and how many are under way at once.
 const INTERVAL: Time = Time::from_millis(10);
-pub(crate) const MAX_MOVING: usize = 128;
+const MAX_MOVING: usize = 128;
 /// A request is lost if the meta leader changes.
 const REPEAT: Time = Time::from_millis(100);
 
@@ -168,7 +167,6 @@ impl Watcher {
             stream_end,
         };
         cx.with_stream(self.id, |it, cx| it.drain_consumer(self.id, cx));
-        pull_requests::pass_on(self.id, cx);
         if is_go {
             propose_move(assigned, peers, delivered, stream_end, cx);
             // Nothing checks a forwarded assignment, so a second one would set the watcher back.
@@ -217,7 +215,7 @@ pub(crate) fn reassign(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<()
 }
 
 /// Assigns a watcher to one of `peers`, where it goes on after the delivery `delivered`.
-pub(crate) fn propose_move(
+fn propose_move(
     mut watcher: ConsumerAssignment,
     mut peers: Vec<PeerId>,
     delivered: SequencePair,

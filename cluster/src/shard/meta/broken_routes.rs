@@ -172,7 +172,12 @@ mod tests {
         let unreached = peers[0];
         cluster.hand_over("S", unreached);
         cluster.hand_over("S.c", unreached);
-        let inbox = cluster.pull_at(outsider, "c", "worker", json!({ "batch": 9 }));
+        let inbox = cluster.pull_at(
+            outsider,
+            "c",
+            "worker",
+            json!({ "batch": 9, "expires": 600 * SECOND }),
+        );
         cluster.seconds(70);
         assert_eq!(["S", "S.c"].map(|asset| cluster.leading(asset)), [unreached; 2]);
 
@@ -182,8 +187,8 @@ mod tests {
         cluster.seconds(10);
         let leaders = ["S", "S.c"].map(|asset| cluster.leading(asset));
         assert!(!leaders.contains(&unreached), "{leaders:?}");
-        let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
-        assert_eq!(statuses, ["NATS/1.0 409 Leadership Change\r\n\r\n"]);
+        let payloads: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.payload)).collect();
+        assert_eq!(payloads, ["1"]);
 
         cluster.seconds(20);
         assert_eq!(["S", "S.c"].map(|asset| cluster.leading(asset)), leaders);
@@ -191,18 +196,19 @@ mod tests {
 
     /// The leader dropped the pull when it lost its interest, and the worker waited for heartbeats.
     #[test]
-    fn a_worker_behind_the_broken_route_is_told_to_ask_the_next_leader() {
+    fn a_worker_behind_the_broken_route_is_served_by_the_next_leader() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
         cluster.hand_over("S", 1);
         cluster.hand_over("S.c", 2);
-        let inbox = cluster.pull_at(0, "c", "worker", json!({ "batch": 9 }));
+        let inbox =
+            cluster.pull_at(0, "c", "worker", json!({ "batch": 9, "expires": 600 * SECOND }));
         cluster.seconds(1);
         cluster.transit().cuts.insert((0, 2));
         cluster.fill(0..1);
         cluster.seconds(10);
-        let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
-        assert_eq!(statuses, ["NATS/1.0 409 Leadership Change\r\n\r\n"]);
+        let payloads: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.payload)).collect();
+        assert_eq!(payloads, ["0"]);
     }
 
     #[test]
@@ -217,7 +223,12 @@ mod tests {
             cluster.hand_over("S.c", 0);
             let requests = cluster.subscribe_as_system(PLAIN, "$SYS.REQ.SERVER.P.STATSZ");
             cluster.publish_as_system(PLAIN, "$SYS.SERVER.P.STATSZ", "", statistics);
-            let inbox = cluster.pull_at(PLAIN, "c", "worker", json!({ "batch": 9 }));
+            let inbox = cluster.pull_at(
+                PLAIN,
+                "c",
+                "worker",
+                json!({ "batch": 9, "expires": 600 * SECOND }),
+            );
             cluster.seconds(1);
 
             // The routes of a server that dies silently do not all close at once.
@@ -230,8 +241,8 @@ mod tests {
                 }
             }
             assert_eq!(["S", "S.c"].map(|asset| cluster.leading(asset) != 0), [is_alive; 2]);
-            let is_told = cluster.take(inbox).iter().any(|it| text(&it.header).contains("409"));
-            assert_eq!(is_told, is_alive);
+            let is_served = cluster.take(inbox).iter().any(|it| it.payload == "1");
+            assert_eq!(is_served, is_alive);
         }
     }
 }

@@ -6,7 +6,6 @@
 use super::directories::DirectoryCheck;
 use super::foreign_cluster::has_only_local_members;
 use super::identity::Names;
-use super::lost_watchers::LostWatchers;
 use super::status::StatusReporter;
 use super::unreadable_replicas;
 use crate::meta::nodes::{Link, Node, Nodes, peer_id};
@@ -48,7 +47,6 @@ pub(crate) struct Servers {
     not_extended_file: Hint,
     has_own_group: bool,
     status: StatusReporter,
-    lost_watchers: LostWatchers,
 }
 
 /// A small file that the server can do without. Jobs write it, in any order; the latest content
@@ -221,7 +219,6 @@ impl Servers {
         check_presence(&routes, cx);
         self.status.tick(is_full, &routes, cx);
         unreadable_replicas::tick(cx);
-        self.lost_watchers.tick(cx);
         self.directories.tick(cx);
 
         leave_out_servers_without_jetstream(cx);

@@ -17,7 +17,6 @@ pub(crate) mod identity;
 mod interim_leader;
 pub(crate) mod leader_queue;
 pub(crate) mod legacy_leaders;
-pub(crate) mod lost_watchers;
 pub(crate) mod membership;
 pub(crate) mod merge;
 pub(crate) mod move_queue;

@@ -50,9 +50,6 @@ const QUICK_GIVE_UPS: u8 = 16;
 /// The time between its further hand-overs. Only those find a replica that has recovered.
 const GIVE_UP_INTERVAL: Time = Time::from_secs(5);
 
-/// Longer than an election takes: a follower without a leader for so long may have been cut off.
-const CUT_OFF_AFTER: Time = Time::from_secs(2);
-
 /// A step-down that waits for the commit of the leader's last proposals. The successor would commit
 /// them too, but never send their deliveries and confirmations.
 struct Draining {
@@ -87,10 +84,8 @@ pub(crate) struct ConsumerReplica {
     flow: Flow,
     /// The pull requests that the leader holds.
     requests: Vec<OpenPull>,
-    stranded: pull_requests::StrandedPulls,
     /// When a pull request last had to wait here since the election.
     pulled_at: Option<Time>,
-    leaderless_since: Option<Time>,
     /// When it was last in use; see [`IN_USE_FOR`].
     used_at: Option<Time>,
     /// The last entry that the log had when it was opened. A replay is no use.
@@ -212,7 +207,6 @@ impl ConsumerReplica {
                 self.leads = None;
                 self.delivers = false;
                 self.draining = None;
-                self.stranded = Default::default();
                 cx.work.draining.remove(&self.id);
                 if let Err(error) =
                     cx.with_stream(id, |it, cx| it.lead_consumer(id, false, cx)).unwrap_or(Ok(()))
@@ -220,19 +214,9 @@ impl ConsumerReplica {
                     self.store_failed(&error, cx);
                 }
             }
-            GroupEvent::Leader(None) => _ = self.leaderless_since.get_or_insert(time),
-            GroupEvent::Leader(Some(leader)) => {
-                // A leader without a route to this server has dropped the requests of its clients,
-                // and has told the other followers so. Only this one still knows them.
-                let was_cut_off =
-                    self.leaderless_since.take().is_some_and(|at| at + CUT_OFF_AFTER <= time);
-                if was_cut_off && leader != cx.own {
-                    let requests = std::mem::take(&mut self.requests);
-                    cx.with_stream(id, |it, cx| it.end_requests(id, &requests, cx));
-                }
-            }
             // The assignment decides whether the replica is removed.
-            GroupEvent::Removed | GroupEvent::Notice(..) => {}
+            GroupEvent::Removed => {}
+            GroupEvent::Leader(_) | GroupEvent::Notice(..) => {}
             GroupEvent::Failed(error) => self.fail(error, cx),
         }
     }
@@ -280,11 +264,11 @@ impl ConsumerReplica {
         {
             return self.store_failed(&error, cx);
         }
-        cx.with_stream(id, |it, cx| it.end_requests(id, &requests, cx));
         // Tell the followers to forget the ended requests.
         if !requests.is_empty() {
             cx.work.pulls.record(self.id, cx.time);
         }
+        cx.with_stream(id, |it, cx| it.end_requests(id, requests, "", cx));
     }
 
     /// Returns whether the snapshot is restored; a large one is when a job has decoded it.
@@ -494,17 +478,9 @@ impl ConsumerReplica {
     pub(super) fn resume_hand_over(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(draining) = &self.draining else { return };
         let is_drained = cx.engine.consumer(self.consumer).is_none_or(ConsumerEntry::is_drained);
-        if !is_drained && cx.time < draining.until {
-            return;
+        if is_drained || draining.until <= cx.time {
+            self.end_hand_over(cx);
         }
-
-        if let Some(entry) = cx.engine.consumer(self.consumer) {
-            self.stranded.update(&self.account, entry.open_requests(), cx);
-        }
-        if is_drained && !cx.out.has_stalled_disk() {
-            pull_requests::pass_on(self.consumer, cx);
-        }
-        self.end_hand_over(cx);
     }
 
     /// Steps down now, if a hand-over is under way.
@@ -515,7 +491,7 @@ impl ConsumerReplica {
             // This shard may hang before it has ended the requests, so the successor does so too.
             self.send_requests(cx);
         } else {
-            pull_requests::send(self.id, &self.group, &self.stranded.for_successor(cx), cx);
+            pull_requests::send(self.id, &self.group, &[], cx);
         }
         cx.step_down(self.id, successor);
     }
@@ -541,7 +517,6 @@ impl ConsumerReplica {
             self.used_at = Some(cx.time);
             let open = entry.open_requests();
             let bytes = pull_requests::send(self.id, &self.group, &open, cx);
-            self.stranded.update(&self.account, open, cx);
             cx.work.pulls.charge(&self.account, bytes, cx.time);
         }
     }
@@ -577,8 +552,8 @@ impl ConsumerReplica {
         }
 
         self.start_delivering(stream.map(StreamReplica::id), cx);
-        // Deliveries change what is left of the requests, and a follower that has restarted knows
-        // none. Both keep the group awake, and so among the checked ones.
+        // Deliveries complete requests, and a follower that has restarted knows no
+        // request. Both keep the group awake, and so among the checked ones.
         if cx.engine.consumer(self.consumer).is_some_and(ConsumerEntry::has_waiting_requests) {
             cx.work.pulls.record(self.id, cx.time);
         }

@@ -14,7 +14,6 @@ mod digests;
 pub(crate) mod disk_reserve;
 mod propose;
 pub(crate) mod publish_credit;
-pub(crate) mod pull_copies;
 pub(crate) mod pull_requests;
 pub(crate) mod reads;
 pub(crate) mod scrub;

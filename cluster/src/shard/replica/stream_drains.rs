@@ -16,19 +16,15 @@
 //! $JSC.DRAIN.<own peer id>.<shard>.standby.<number of the group>     the successor's answer
 //! ```
 //!
-//! A server that stops does the same for the pull requests of its unreplicated consumers. Later
-//! ones stay on their clients' servers, which park them.
-//!
 //! Invariant: a stream that has retracted its subjects stops leading, or subscribes anew.
 
+use super::standby;
 use super::streams::{StreamReplica, StreamReplicas};
-use super::{Worklists, standby};
 use crate::meta::group::peer_of;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::api::interest_barrier;
-use crate::shard::assets::parked_pulls::unreplicated_pull_consumers;
 use jetstream::shard::{GroupId, Target};
 use jetstream::stream::Stream;
 use std::collections::BTreeMap;
@@ -90,8 +86,6 @@ enum Phase {
 #[derive(Default)]
 pub(super) struct StreamDrains {
     by_group: BTreeMap<GroupId, Drain>,
-    /// The wait for the pull requests in transit to a server that stops.
-    pulls: Option<Drain>,
     due: Time,
     /// The number of the next probe. The streams that begin within one step share it.
     next_probe: u64,
@@ -102,7 +96,7 @@ pub(super) struct StreamDrains {
 impl StreamDrains {
     /// When [`tick`] has something to do; `None` if nothing drains.
     pub(super) fn deadline(&self) -> Option<Time> {
-        (!self.by_group.is_empty() || self.pulls.is_some()).then_some(self.due)
+        (!self.by_group.is_empty()).then_some(self.due)
     }
 
     /// Forgets a stream that has stopped leading.
@@ -166,25 +160,6 @@ fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Has the other servers send no more pull requests to the consumers that stop with this one.
-/// Acknowledgements go on, because nobody would keep them until it is back.
-pub(crate) fn retract_pulls(cx: &mut ClusterContext<'_>) {
-    let consumers = unreplicated_pull_consumers(cx);
-    if consumers.is_empty() {
-        return;
-    }
-    for (_, id) in consumers {
-        cx.out.retract(Target::Next(id));
-    }
-    let phase = Phase::Probing(cx.work.stream_drains.next_probe);
-    cx.work.stream_drains.pulls = Some(Drain { successor: None, since: cx.time, phase });
-}
-
-/// Whether pull requests from before [`retract_pulls`] may still arrive.
-pub(crate) fn awaits_pulls(work: &Worklists) -> bool {
-    work.stream_drains.pulls.is_some()
-}
-
 /// Takes the next step of each hand-over.
 pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
     let drains = &mut cx.work.stream_drains;
@@ -197,16 +172,13 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
 
     let drains = &mut cx.work.stream_drains;
     let unsent = Phase::Probing(drains.next_probe);
-    if drains.by_group.values().chain(&drains.pulls).any(|drain| drain.phase == unsent) {
+    if drains.by_group.values().any(|drain| drain.phase == unsent) {
         probe(cx);
     }
 
     let now = cx.time;
     let drains = &mut cx.work.stream_drains;
     let unanswered = drains.unanswered_from.values().copied().min().unwrap_or(drains.next_probe);
-    if drains.pulls.as_mut().is_some_and(|drain| drain.advance(unanswered, now)) {
-        drains.pulls = None;
-    }
 
     for replica in replicas {
         let Some(drain) = cx.work.stream_drains.by_group.get_mut(&replica.id()) else { continue };

@@ -5,6 +5,7 @@ mod monitoring;
 #[cfg(test)]
 mod probes;
 mod profile;
+mod pulls;
 #[cfg(test)]
 mod topology;
 mod transit;
@@ -35,8 +36,7 @@ use transit::Pending;
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
 /// The subjects that a Go server does not subscribe to.
-const OWN_PROTOCOLS: [&str; 8] = [
-    "$JSC.PARKED.",
+const OWN_PROTOCOLS: [&str; 7] = [
     "$JSC.PASSED.",
     "$JSC.PULLS.",
     "$JSC.REPAIR.",
@@ -72,6 +72,8 @@ impl To {
 }
 
 struct Subscription {
+    /// Tells the subscription from an earlier one with the same subject.
+    number: usize,
     server: usize,
     account: String,
     subject: String,
@@ -112,10 +114,10 @@ struct Router {
     /// Those that jobs have encoded.
     large_shares: usize,
     subscriptions: Vec<Subscription>,
+    /// Counts the subscriptions that were ever made.
+    subscribed: usize,
     /// The shards that get what finds no consumer, by server and the consumer's address.
     fallbacks: BTreeMap<(usize, String), usize>,
-    /// The subscriptions that only their own server knows of, with that server and their shard.
-    retracted: Vec<(usize, usize, Target)>,
     queue: VecDeque<Sent>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
     /// Where consumers deliver, and whether they know of somebody there.
@@ -164,10 +166,7 @@ impl Router {
 
     /// Whether the server `from` sends messages to a subscription.
     fn knows(&self, from: usize, s: &Subscription) -> bool {
-        let is_retracted = |&(server, shard, target): &(usize, usize, Target)| {
-            server == s.server && server != from && s.to.is(shard, target)
-        };
-        self.reaches(from, s.server) && !self.retracted.iter().any(is_retracted)
+        self.reaches(from, s.server)
     }
 
     /// Who gets a message: all plain subscriptions, and one of each queue group.
@@ -320,7 +319,9 @@ impl Host for Port<'_> {
         if target == Target::Api && self.shard != META_SHARD {
             return;
         }
+        self.router.subscribed += 1;
         self.router.subscriptions.push(Subscription {
+            number: self.router.subscribed,
             server: self.server,
             account: account.to_owned(),
             subject: subject.to_owned(),
@@ -338,13 +339,6 @@ impl Host for Port<'_> {
                 || s.subject != subject
                 || !s.to.is(shard, target)
         });
-    }
-
-    /// Only for pull requests, whose retraction lasts until the server has stopped.
-    fn retract(&mut self, target: Target) {
-        if matches!(target, Target::Next(_)) {
-            self.router.retracted.push((self.server, self.shard, target));
-        }
     }
 
     fn unsubscribe_all(&mut self, target: Target) {
@@ -429,6 +423,8 @@ pub struct TestCluster {
     /// for a sync.
     is_healthy: Cell<bool>,
     router: Router,
+    /// The owners of pull requests, by the number of the client's subscription.
+    pull_owners: BTreeMap<usize, pulls::Owner>,
     /// The simulated time.
     pub now: Timestamp,
     /// How far the clocks of some servers are ahead of `now`.
@@ -497,6 +493,7 @@ impl TestCluster {
             is_healthy: Cell::new(true),
             woken: BTreeSet::new(),
             router: Router::default(),
+            pull_owners: BTreeMap::new(),
             now,
             clocks_ahead: BTreeMap::new(),
             clients: 0,
@@ -635,8 +632,8 @@ impl TestCluster {
         self.router.transit.take_all(server);
         self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
         self.router.fallbacks.retain(|(other, _), _| *other != server);
-        self.router.retracted.retain(|(other, ..)| *other != server);
         self.router.watched.retain(|(other, ..), _| *other != server);
+        self.pull_owners.retain(|_, owner| owner.server != server);
         if power {
             self.disks[server].power_loss();
         }
@@ -1014,32 +1011,40 @@ impl TestCluster {
             if let Some(server) = asked.filter(|server| !self.paused.contains_key(server)) {
                 self.publish_statistics(server);
             }
-            let receivers = self.router.receivers(&sent);
-            if receivers.is_empty() && self.reports_no_responders {
+            if !self.own_pull(&sent) && !self.route(&sent) {
                 self.report_no_responders(&sent);
-            }
-            for (server, to) in receivers {
-                // Each account has its connection, and RAFT's inboxes may be on another one than
-                // its subjects.
-                let kind = if sent.account == SYSTEM {
-                    1 + sent.to.starts_with("$NRG.CR") as usize
-                } else {
-                    0
-                };
-                let ends = (sent.server, server);
-                let bytes = sent.to.len() + sent.message.header.len() + sent.message.payload.len();
-                if let Some((to, sent)) =
-                    self.router.transit.send(ends, kind, (to, sent.clone()), bytes, self.now)
-                {
-                    self.arrive(server, to, sent);
-                }
             }
         }
         has_any
     }
 
-    /// Answers a client's request with status 503.
+    /// Sends a message to its receivers. Returns whether there are any.
+    fn route(&mut self, sent: &Sent) -> bool {
+        let receivers = self.router.receivers(sent);
+        for &(server, to) in &receivers {
+            // Each account has its connection, and RAFT's inboxes may be on another one than
+            // its subjects.
+            let kind = if sent.account == SYSTEM {
+                1 + sent.to.starts_with("$NRG.CR") as usize
+            } else {
+                0
+            };
+            let ends = (sent.server, server);
+            let bytes = sent.to.len() + sent.message.header.len() + sent.message.payload.len();
+            if let Some((to, sent)) =
+                self.router.transit.send(ends, kind, (to, sent.clone()), bytes, self.now)
+            {
+                self.arrive(server, to, sent);
+            }
+        }
+        !receivers.is_empty()
+    }
+
+    /// Answers a client's request with status 503, if the test has asked for that.
     fn report_no_responders(&mut self, request: &Sent) {
+        if !self.reports_no_responders {
+            return;
+        }
         let Sent { server, from: None, account, message: Incoming { reply, .. }, .. } = request
         else {
             return;
@@ -1103,9 +1108,7 @@ impl TestCluster {
             return waiting.push(Pending::Message((to, sent)));
         }
         match to {
-            To::Client(id) => {
-                self.router.arrived.entry(id).or_default().push_back((sent.to, sent.message))
-            }
+            To::Client(id) => self.arrive_at_client(id, sent),
             // A Go server answers no question of the consumer barrier. The imitation still asks
             // such questions, so it keeps the subscription for the answers.
             To::Engine(..)
@@ -1173,6 +1176,7 @@ impl TestCluster {
                 }
             }
         }
+        self.tick_pull_owners();
         if self.now.saturating_since(self.told) > Duration::from_secs(10) {
             self.notify();
         }
@@ -1184,8 +1188,8 @@ impl TestCluster {
         self.settle();
         while self.now < end {
             let deadlines = self.active().into_iter().filter_map(|server| self.deadline_of(server));
-            let next =
-                deadlines.chain(self.router.transit.next_deadline()).min().unwrap_or(end).min(end);
+            let others = [self.router.transit.next_deadline(), self.pull_owners_deadline()];
+            let next = deadlines.chain(others.into_iter().flatten()).fold(end, Timestamp::min);
             let least = self.now.saturating_add(Duration::from_millis(1));
             self.now = next.max(least);
             self.tick();
@@ -1208,7 +1212,9 @@ impl TestCluster {
     /// A subscription of a client of that server.
     pub fn subscribe(&mut self, server: usize, subject: &str) -> usize {
         self.clients += 1;
+        self.router.subscribed += 1;
         self.router.subscriptions.push(Subscription {
+            number: self.router.subscribed,
             server,
             account: ACCOUNT.to_owned(),
             subject: subject.to_owned(),
@@ -1236,6 +1242,7 @@ impl TestCluster {
     /// Ends the subscription of a client.
     pub fn unsubscribe(&mut self, client: usize) {
         self.router.subscriptions.retain(|found| found.to != To::Client(client));
+        self.pull_owners.remove(&client);
     }
 
     /// What came for it.

@@ -50,19 +50,12 @@ fn a_pull_keeps_its_count_and_its_deadline_at_the_next_leader() {
 }
 
 /// A cluster with the stream `S`, whose last server is a Go server.
-fn mixed() -> TestCluster {
+pub(super) fn mixed() -> TestCluster {
     let mut profiles = vec![Profile::default(); 3];
     profiles[2].is_like_go = true;
     let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
     cluster.add_stream(json!({}));
     cluster
-}
-
-/// The statuses that end a pull with heartbeats of which so many messages are `left`.
-fn interruption(left: u64) -> [String; 2] {
-    [("409 Leadership Change", left), ("408 Request Timeout", 0)].map(|(text, left)| {
-        format!("NATS/1.0 {text}\r\nNats-Pending-Messages: {left}\r\nNats-Pending-Bytes: 0\r\n\r\n")
-    })
 }
 
 /// A mixed cluster whose first server leads so many consumers, all of them in use.
@@ -99,7 +92,7 @@ fn balancing_hands_no_consumer_to_a_go_server() {
 fn beside_a_go_server_a_pull_without_heartbeats_moves_to_either_successor() {
     for successor in [1, 2] {
         let mut cluster = mixed_with_consumers(1);
-        let inbox = cluster.pull("c0", json!({ "batch": 2 }));
+        let inbox = cluster.pull_at(0, "c0", "worker", json!({ "batch": 2 }));
         cluster.fill(0..1);
         cluster.hand_over("S.c0", successor);
         cluster.fill(1..3);
@@ -107,49 +100,6 @@ fn beside_a_go_server_a_pull_without_heartbeats_moves_to_either_successor() {
         let payloads: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.payload)).collect();
         assert_eq!(payloads, numbers(0..2), "successor {successor}");
     }
-}
-
-/// A Go server would answer the client's next pull with "no responders".
-#[test]
-fn beside_a_go_server_a_pull_is_ended_only_when_the_next_leader_listens() {
-    let mut cluster = mixed();
-    cluster.add_consumer(json!({}));
-    cluster.hand_over("S.c", 0);
-    let pull = json!({ "batch": 5, "expires": 600 * SECOND, "idle_heartbeat": 300 * SECOND });
-    let inbox = cluster.pull("c", pull);
-
-    cluster.mute(&["$NRG.V.C-"]);
-    cluster.step_down("S.c");
-    assert!(cluster.take(inbox).is_empty());
-    cluster.mute(&[]);
-    cluster.seconds(1);
-    let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
-    assert_eq!(statuses, interruption(5));
-}
-
-/// nats.js ignored the bare 409, and a follower that had restarted knew of no request.
-#[test]
-fn an_idle_worker_learns_what_is_left_of_its_pull_when_the_leader_is_killed() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
-    cluster.hand_over("S.c", 0);
-    let client = cluster.add_server();
-    cluster.seconds(3);
-    let pull = json!({ "batch": 5, "expires": 600 * SECOND, "idle_heartbeat": 300 * SECOND });
-    let inbox = cluster.pull_at(client, "c", "worker", pull);
-    cluster.seconds(1);
-    cluster.fill(0..2);
-    assert_eq!(cluster.take(inbox).len(), 2);
-    for follower in [1, 2] {
-        cluster.kill(follower, false);
-        cluster.start(follower);
-        cluster.seconds(12);
-    }
-
-    cluster.kill(0, false);
-    cluster.seconds(3);
-    let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
-    assert_eq!(statuses, interruption(3));
 }
 
 /// A scale-up ended the waiting pulls, and a scale-down dropped the last acknowledgements.
@@ -179,22 +129,6 @@ fn a_busy_worker_notices_nothing_of_a_change_of_replicas() {
     assert_eq!(payloads, numbers(0..900));
     assert_eq!(cluster.progress("S.c"), [900, 900, 0]);
     assert_eq!(cluster.info_of("S.c")["config"]["num_replicas"], 3);
-}
-
-#[test]
-fn a_pull_is_ended_although_its_leader_is_killed_right_after_it() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.add_consumer(json!({}));
-    cluster.hand_over("S.c", 0);
-    cluster.seconds(1);
-    let pull = json!({ "batch": 5, "expires": 600 * SECOND, "idle_heartbeat": 300 * SECOND });
-    let inbox = cluster.pull("c", pull);
-    cluster.run_for(Duration::from_millis(5));
-
-    cluster.kill(0, false);
-    cluster.seconds(3);
-    let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
-    assert_eq!(statuses, interruption(5));
 }
 
 #[test]

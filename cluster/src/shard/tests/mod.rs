@@ -35,6 +35,7 @@ pub(crate) mod operator;
 mod origin_histories;
 mod outages;
 mod placement;
+mod pulls;
 pub(crate) mod quiescence;
 mod races;
 mod rare_faults;

@@ -358,89 +358,16 @@ fn many_waiting_requests_share_a_bounded_rate_of_heartbeats() {
 const WITH_HEARTBEATS: &str = r#"{"batch":5,"expires":600000000000,"idle_heartbeat":300000000000}"#;
 
 #[test]
-fn lost_requests_are_bounded_in_number_and_in_time() {
-    for (away_millis, ended) in [(50_000, 1_024), (61_000, 0)] {
-        let mut fixture = Fixture::new(pull(|_| {}));
-        fixture.publish_many(1);
-        for reply in (0..1_100).map(|number| format!("r{number}")) {
-            fixture.deaf.0.borrow_mut().insert(reply.as_bytes().to_vec());
-            fixture.pull(&reply, WITH_HEARTBEATS);
-        }
-        fixture.advance_millis(away_millis);
-        fixture.deaf.0.borrow_mut().clear();
-        fixture.advance_millis(2_000);
-        assert_eq!(fixture.statuses.len(), 2 * ended);
-        assert_eq!(fixture.consumer.next_deadline(), None);
-    }
-}
-
-#[test]
-fn a_reported_request_is_ended_once_and_not_while_a_newer_one_waits() {
+fn a_resent_request_replaces_only_the_requests_of_its_inbox_and_gets_a_heartbeat() {
     let mut fixture = Fixture::new(pull(|_| {}));
-    fixture.pull("back", WITH_HEARTBEATS);
-    for reply in ["back", "silent", "silent"] {
-        let lost =
-            Unserved::lost_pull(STREAM, NAME, reply.into(), Wanted { messages: 3, bytes: 7 });
-        lost.forward(Duration::ZERO, |it| {
-            fixture.turn(|consumer, turn| consumer.pull(turn, it.reply, it.header, it.payload));
+    let owners = [("old", "a.1"), ("other", "b.1"), ("new", "a.2 replaces resent")];
+    for (reply, value) in owners {
+        let header = format!("NATS/1.0\r\nNats-Pull-Owner: {value}\r\n\r\n");
+        fixture.turn(|consumer, turn| {
+            consumer.pull(turn, reply.as_bytes(), header.as_bytes(), WITH_HEARTBEATS.as_bytes());
         });
     }
-    fixture.advance_millis(5_000);
-    assert!(fixture.statuses[0].1.ends_with(&counts(3, 7)));
-    let ended = ["409 Leadership Change", "408 Request Timeout"].map(|it| status("silent", it));
-    assert_eq!(fixture.take_statuses(), ended);
-}
-
-#[test]
-fn a_fetch_is_ended_once_before_a_gap_and_misses_no_message() {
-    let mut fixture = Fixture::new(pull(|_| {}));
+    assert_eq!(fixture.take_statuses(), [status("new", "100 Idle Heartbeat")]);
     fixture.publish_many(2);
-    fixture.consumer.expect_gap();
-    fixture.pull("first", WITH_HEARTBEATS);
-    assert_eq!((fixture.take_statuses().len(), fixture.got.len()), (2, 0));
-    fixture.pull("second", WITH_HEARTBEATS);
-    assert_eq!((fixture.take_statuses().len(), fixture.got.len()), (0, 2));
-}
-
-/// Each request has a new reply subject there, so `consume` was taken for a `fetch`.
-#[test]
-fn a_client_is_recognised_before_a_gap_through_an_import() {
-    for (second_inbox, expected) in [("first", (3, 1)), ("other", (2, 2))] {
-        let mut fixture = Fixture::new(pull(|_| {}));
-        fixture.publish_many(2);
-        fixture.consumer.expect_gap();
-        for (reply, inbox) in [("_R_.a.1", "first"), ("_R_.a.2", second_inbox)] {
-            let info = serde_json::json!({ "acc": "B", "reply": inbox });
-            let header = format!("NATS/1.0\r\nNats-Request-Info: {info}\r\n\r\n");
-            fixture.turn(|consumer, turn| {
-                consumer.pull(
-                    turn,
-                    reply.as_bytes(),
-                    header.as_bytes(),
-                    WITH_HEARTBEATS.as_bytes(),
-                );
-            });
-            fixture.deliver();
-        }
-        assert_eq!((fixture.statuses.len(), fixture.got.len()), expected, "{second_inbox}");
-    }
-}
-
-/// An outdated copy makes nats.js ask for more than its window, and it stalls if that is refused.
-#[test]
-fn only_the_request_after_a_lost_one_is_cut_to_the_limits() {
-    let mut fixture = Fixture::new(pull(|config| config.max_batch = 3));
-    fixture.publish_many(9);
-    let lost = Unserved::lost_pull(STREAM, NAME, "r".into(), Wanted { messages: 3, bytes: 0 });
-    lost.forward(Duration::ZERO, |it| {
-        fixture.turn(|consumer, turn| consumer.pull(turn, it.reply, it.header, it.payload));
-    });
-    fixture.advance_millis(5_000);
-    assert_eq!(fixture.take_statuses().len(), 2);
-    assert!(fixture.consumer.with_lost_requests(Vec::new()).is_empty());
-
-    fixture.pull("r", WITH_HEARTBEATS);
-    assert_eq!((fixture.statuses.len(), fixture.got.len()), (0, 3));
-    fixture.pull("r", WITH_HEARTBEATS);
-    assert_eq!(fixture.take_statuses(), [status("r", "409 Exceeded MaxRequestBatch of 3")]);
+    assert_eq!(Vec::from_iter(fixture.take_got().into_iter().map(|it| it.to)), ["other", "new"]);
 }

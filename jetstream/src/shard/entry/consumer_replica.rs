@@ -11,9 +11,7 @@ use super::store_jobs::Cost;
 use crate::config::{AckPolicy, DeliverPolicy, RetentionPolicy, StorageType};
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::store::{ConsumerStore, codec};
-use crate::consumer::{
-    Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, MovingPulls, OpenPull, Unserved,
-};
+use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, OpenPull, Unserved};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::scheduler::job::JobClass;
@@ -226,12 +224,6 @@ impl ConsumerEntry {
         OpenPull::merge(replies)
     }
 
-    /// The [open requests](ConsumerEntry::open_requests), and those that were dropped while their
-    /// clients were out of reach.
-    pub fn unfinished_requests(&self) -> Vec<OpenPull> {
-        self.consumer.with_lost_requests(self.open_requests())
-    }
-
     /// The operations that a leader proposes. The cluster must propose all, or end the leadership.
     pub fn take_proposals(&mut self) -> Vec<ConsumerOp> {
         self.unsent.as_mut().map(|it| std::mem::take(&mut it.proposals)).unwrap_or_default()
@@ -248,11 +240,6 @@ impl ConsumerEntry {
     /// Whether a pull request has arrived since the last call.
     pub fn take_new_requests(&mut self) -> bool {
         self.unsent.as_mut().is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
-    }
-
-    /// Records that this ordered consumer has lost its position, so that its client sees a gap.
-    pub fn expect_gap(&mut self) {
-        self.consumer.expect_gap();
     }
 
     /// Has a follower forget which client a former leader has pinned.
@@ -395,7 +382,7 @@ impl StreamEntry {
         let Some(entry) = self.consumers.get_mut(id) else { return };
         let leads = !consumer.is_asleep();
         let is_new = consumer.committed_state().is_none();
-        let requests = entry.unfinished_requests();
+        let (requests, pin_fields) = (entry.open_requests(), entry.consumer.pin_fields(cx.now));
 
         consumer.inherit_activity(&entry.consumer);
         let former = std::mem::replace(&mut entry.consumer, consumer);
@@ -405,7 +392,7 @@ impl StreamEntry {
             cx.jobs.spawn_free(&self.account, former);
         }
 
-        self.end_requests(id, &requests, cx);
+        self.end_requests(id, requests, &pin_fields, cx);
         if leads {
             let first_info = if is_new { self.consumer_info(id, true, cx) } else { None };
             if let Some(unsent) = self.consumers.get_mut(id).and_then(|entry| entry.unsent.as_mut())
@@ -437,21 +424,17 @@ impl StreamEntry {
         }
     }
 
-    /// Leaves the `moving` pull requests of a drained consumer to its next leader.
-    pub fn pass_requests_on(
-        &mut self,
+    /// Ends a former leader's pull requests once the consumer has a leader, so that their owners or
+    /// clients repeat them. `pin_fields` are header lines about the former leader's pinned client.
+    pub fn end_requests(
+        &self,
         id: ConsumerId,
-        moving: MovingPulls,
+        requests: Vec<OpenPull>,
+        pin_fields: &str,
         cx: &mut ShardContext<'_>,
     ) {
-        self.with_consumer(id, cx, |entry, turn| entry.consumer.pass_requests_on(moving, turn.now));
-    }
-
-    /// Has the clients of pull requests that a former leader held ask again, once the consumer has
-    /// a leader.
-    pub fn end_requests(&self, id: ConsumerId, requests: &[OpenPull], cx: &mut ShardContext<'_>) {
         for request in requests {
-            self.pass_on(id, Unserved::interrupted_pull(request.clone()), cx);
+            self.pass_on(id, Unserved::interrupted_pull(request, pin_fields), cx);
         }
     }
 
@@ -725,7 +708,7 @@ impl StreamEntry {
         let former = std::mem::replace(current, builder.build(self.stream.store(), store, state)?);
         self.connect_consumer(id, cx);
         if is_replica {
-            self.end_requests(id, &former.with_lost_requests(former.waiting_requests()), cx);
+            self.end_requests(id, former.waiting_requests(), &former.pin_fields(cx.now), cx);
         }
         self.pump_consumer(id, cx);
         Ok(former)

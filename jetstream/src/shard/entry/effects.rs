@@ -357,9 +357,6 @@ impl StreamEntry {
                 cx.for_cluster.add_proposer(id);
             }
         }
-        if entry.pulls.raise() {
-            cx.for_cluster.push(ShardEvent::PullsChanged(id, entry.pulls.is_copied));
-        }
 
         let needs_task = entry.consumer.needs_task();
         if entry.consumer.is_ready() && !entry.queued && !entry.awaits_quorum() {

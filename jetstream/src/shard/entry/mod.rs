@@ -225,13 +225,10 @@ impl StreamEntry {
                 });
             }
             Target::Next(id) => {
-                let is_clustered = cx.settings.clustered.is_some();
                 self.with_consumer(id, cx, |it, turn| {
                     it.consumer.pull(turn, reply, header, payload);
                     if let Some(unsent) = &mut it.unsent {
                         unsent.has_new_requests = true;
-                    } else {
-                        it.pulls.has_new = is_clustered;
                     }
                 });
             }

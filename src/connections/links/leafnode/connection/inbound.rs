@@ -157,7 +157,7 @@ impl Leaf {
         let step = match notice {
             Notice::Close(reason) => return self.link_state.close(io, reason),
             Notice::Expel(reason, text) => return self.link_state.refuse(io, text, reason),
-            Notice::Refuse => None,
+            Notice::Refuse | Notice::PullsInterrupted => None,
             Notice::AccountChanged => return self.account_changed(io),
             Notice::PasswordChecked(matches) => {
                 if let Some(account) = self.checking.take() {

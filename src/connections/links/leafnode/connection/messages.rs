@@ -4,12 +4,9 @@ use super::*;
 use crate::connections::in_turn;
 use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::{OwnedMessage, reaches_consumer_leader};
-use crate::core::internal::{Outgoing, Publisher};
 use crate::core::subscription::is_too_deep;
 use cluster::links::forwarding::Detours;
 use cluster::links::gateways::replies::routed_reply;
-use jetstream::admission::Cause;
-use jetstream::consumer::Unserved;
 use jetstream::intervention::Intervention;
 use jetstream::reserved::Sender;
 use parser::compat::quote::quote_bytes;
@@ -60,30 +57,6 @@ impl Leaf {
         self.interest.subscribe(self.link_state.server.core(), &established.link, account, &what);
     }
 
-    /// Ends the pull requests that were parked while the hub was away, so that their clients pull
-    /// again.
-    pub(super) fn end_parked_pulls(&self) {
-        let Some(established) = &self.established else { return };
-        let account = &established.account;
-        let pulls = account.take_hub_pulls(Instant::now());
-        if pulls.is_empty() {
-            return;
-        }
-
-        let mut publisher = Publisher::new(self.link_state.server.core().clone());
-        let from = Origin::internal(Kind::JetStream, 0, Cause::Answer);
-        for (pull, inbox) in pulls {
-            Unserved::interrupted_pull(pull).forward(Duration::ZERO, |it| {
-                if let Some(inbox) = &inbox {
-                    return publisher.send_status(account, inbox, it.to, it.header);
-                }
-                let status = Outgoing { subject: it.to, header: it.header, ..Outgoing::default() };
-                publisher.publish_in(account, &from, &status);
-            });
-        }
-        publisher.hand_over();
-    }
-
     /// Handles a subscription or message that the peer has no permission for: a hub closes the
     /// connection, a spoke ignores it.
     #[cold]
@@ -127,7 +100,6 @@ impl LinkInput for Leaf {
                 if let Some(link) = &self.link_state.link {
                     self.shared.set_rtt(link.shown.round_trip());
                 }
-                self.advance_drain(io);
             }
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
@@ -336,9 +308,6 @@ impl LinkInput for Leaf {
             let allows = |to: &[u8]| established.rules.taken.allow_message(to);
             state.deliver_traced(fanout, io, account, &origin, &message, subject, allows, share);
         } else {
-            if message.header_len == message.len() && self.dialed.is_some() {
-                account.follow_hub_status(message.routed_by(), message.header());
-            }
             fanout.deliver(io.stager, account, &origin, &message, share);
         }
     }

@@ -6,7 +6,6 @@
 //! account ([`RemoteInterest`]), send it the local interest ([`LeafInterestEncoder`]), and handle
 //! its messages like a client's.
 
-mod drain;
 mod inbound;
 mod messages;
 mod reload;
@@ -79,12 +78,6 @@ const TIMER_EXPIRY: u8 = 5;
 const TIMER_INFO: u8 = 6;
 /// The default timeout for the first INFO.
 const FIRST_INFO: Duration = Duration::from_secs(1);
-
-/// The pull requests that have waited for this connection are ended.
-const TIMER_PARKED_PULLS: u8 = 9;
-/// By then the hub's interest has arrived, and its consumers have ended the requests that they have
-/// lost themselves. A client must not be told by both.
-const PARKED_PULLS_DELAY: Duration = Duration::from_secs(2);
 
 /// Grants of `allow_responses` may have ended.
 const TIMER_RESPONSES: u8 = 10;
@@ -186,8 +179,6 @@ pub struct Leaf {
     negotiated_compression: Option<Mode>,
     /// A hash of the hub URLs and the payload limit that were last sent to the peer.
     advertised_urls: u64,
-    /// Set once this server has stopped its JetStream to shut down.
-    drain: Option<drain::Drain>,
 }
 
 /// A connection whose upgrade to WebSocket was accepted.
@@ -330,7 +321,6 @@ impl Leaf {
             compression_options,
             negotiated_compression: None,
             advertised_urls: 0,
-            drain: None,
         };
 
         io.arm(TIMER_HANDSHAKE, millis(timeout));
@@ -659,9 +649,6 @@ impl Leaf {
         };
         self.established = Some(Box::new(established));
         self.stage = LeafPhase::Established;
-        if self.dialed.is_some() {
-            io.arm(TIMER_PARKED_PULLS, millis(PARKED_PULLS_DELAY));
-        }
         self.apply_account(io);
     }
 
@@ -686,10 +673,6 @@ impl Leaf {
         let mapped = established.mappings.iter().flat_map(|mappings| mappings.iter());
         let mut also: BTreeSet<Vec<u8>> =
             services.chain(mapped.map(|mapping| mapping.source().to_vec())).collect();
-        if self.drain.is_some() {
-            // The mappings of a domain outlast JetStream's subscriptions.
-            also.retain(|subject| !subject.starts_with(b"$JS."));
-        }
         also.insert(established.mark.to_vec());
         if self.link_state.server.gateways().is_some() {
             // Replies to other clusters, which this server forwards.
@@ -748,7 +731,6 @@ impl Leaf {
             };
             encoder.notify(out, &what, change.counts, own, change.known)
         });
-        self.advance_drain(io);
     }
 
     /// Handles an expired timer.
@@ -767,7 +749,6 @@ impl Leaf {
                 self.link_state.refuse(io, "User Authentication Expired", reason);
             }
             TIMER_RESPONSES => self.sweep_reply_interest(io),
-            TIMER_PARKED_PULLS => self.end_parked_pulls(),
             TIMER_SEND_INTEREST => self.notify(io),
             TIMER_WATCHDOG => {
                 self.link_state.timer(io, kind);

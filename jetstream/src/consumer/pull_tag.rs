@@ -1,0 +1,67 @@
+//! The header by which the [owner](super::PullOwner) of a pull request and the consumer identify
+//! the request.
+//!
+//! ```text
+//! request:  Nats-Pull-Owner: <inbox>.<number> [replaces] [resent]
+//! status:   Nats-Pull-Owner: <inbox>.<number>
+//! ```
+//!
+//! Both numbers are hexadecimal. A Go server ignores the header, and does not repeat it in a status.
+
+use crate::headers;
+use std::fmt;
+
+/// The name of the header.
+pub const PULL_OWNER: &str = "Nats-Pull-Owner";
+/// The consumer drops all waiting requests of the same inbox.
+pub(super) const REPLACES: &str = "replaces";
+/// The request is the rest of an earlier request. The consumer sends its first heartbeat at once.
+pub(super) const RESENT: &str = "resent";
+
+/// Identifies one transmission of a pull request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct PullTag {
+    /// A hash of the client's account and subscription subject. The hash stays the same when the
+    /// client reconnects to another server.
+    pub(super) inbox: u64,
+    /// Counts the owner's transmissions, from a random start.
+    pub(super) number: u64,
+}
+
+impl PullTag {
+    /// Returns the tag in the header block of a request or a status.
+    pub fn of(header: &[u8]) -> Option<PullTag> {
+        PullTag::parse(words(header).next()?)
+    }
+
+    /// Parses the text that [`fmt::Display`] writes.
+    pub fn parse(text: &[u8]) -> Option<PullTag> {
+        let (inbox, number) = str::from_utf8(text).ok()?.split_once('.')?;
+        let hex = |digits| u64::from_str_radix(digits, 16).ok();
+        Some(PullTag { inbox: hex(inbox)?, number: hex(number)? })
+    }
+}
+
+impl fmt::Display for PullTag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}.{:x}", self.inbox, self.number)
+    }
+}
+
+/// Whether the header block of a request has [`REPLACES`] or [`RESENT`] after its tag.
+pub(super) fn has_flag(header: &[u8], flag: &str) -> bool {
+    words(header).any(|word| word == flag.as_bytes())
+}
+
+fn words(header: &[u8]) -> impl Iterator<Item = &[u8]> {
+    headers::value(header, PULL_OWNER).unwrap_or_default().split(|byte| *byte == b' ')
+}
+
+/// Adds the tag of a request to the header block of the status that ends the request.
+pub(super) fn tagged(mut status: String, tag: Option<PullTag>) -> String {
+    if let Some(tag) = tag {
+        status.truncate(status.len().saturating_sub("\r\n".len()));
+        status += &format!("{PULL_OWNER}: {tag}\r\n\r\n");
+    }
+    status
+}

@@ -1,0 +1,247 @@
+//! Drives the [owners](PullOwner) of a connection's pull requests.
+//!
+//! A request has an owner if the server can have links, and a subscription of the same connection
+//! matches the reply subject. On a server without links, a consumer ends together with its clients'
+//! connections, so no request can be lost.
+
+use super::{Client, TIMER_PULLS};
+use crate::base::config::options::auth::ConnectionType;
+use crate::connections::in_turn;
+use crate::core::account::TrafficBatch;
+use crate::core::auth::read_permissions::Published;
+use crate::core::delivery::{Fanout, Origin, OwnedMessage};
+use crate::core::peers::pulls::{OwnedPulls, PullInbox, Receivers};
+use crate::core::subscription::Subscription;
+use ::sublist::Subscription as _;
+use eventloop::Io;
+use jetstream::consumer::{OwnerEffect, PublishedPull, PullAction, PullOutcome, PullOwner};
+use parser::client::Pub;
+use parser::encode;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The subscriptions that one timer serves. The others follow in the next tick.
+const MAX_SERVED: usize = 256;
+
+impl Client {
+    /// Publishes an admitted pull request through its owner. Returns `false` if the request has no
+    /// owner, and must be published as an ordinary message.
+    #[inline(never)]
+    pub(super) fn publish_pull(
+        &mut self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        p: &Pub<'_>,
+    ) -> bool {
+        let can_own = self.shared.traits().takes_headers()
+            && self.shared.kind != ConnectionType::Http
+            && self.shared.server.settings().has_links;
+        if !can_own {
+            return false;
+        }
+        let Some(sub) = in_turn(io, || self.own_subscription(p.reply)) else { return false };
+        let receivers = in_turn(io, || Receivers::of(&self.account, p.subject));
+        let is_local = receivers.is_local;
+
+        let pull = PublishedPull {
+            subject: p.subject,
+            reply: p.reply,
+            header: p.header(),
+            body: p.body(),
+        };
+        let action = self.shared.with_pulls(|pulls| {
+            pulls.add(&sub, || {
+                let random =
+                    u64::from(fanout.random_bits()) << 32 | u64::from(fanout.random_bits());
+                PullOwner::new(&self.account.name, sub.subject(), random)
+            });
+            let has_room = pulls.has_room();
+            let (action, deadline) = pulls.change(&sub, |inbox, now| {
+                if !has_room {
+                    inbox.owner.disable();
+                }
+                inbox.set_receivers(receivers, now);
+                (inbox.owner.pull(pull, now), inbox.deadline())
+            })?;
+            arm_timer(pulls, io, deadline);
+            Some(action)
+        });
+
+        match action {
+            None | Some(PullAction::Ignore) => return false,
+            Some(PullAction::Defer) => {}
+            Some(PullAction::Send(header)) => {
+                let is_taken =
+                    self.send_pull(fanout, io, PublishedPull { header: &header, ..pull });
+                self.record_sent(io, &sub, is_taken, is_local);
+            }
+        }
+        true
+    }
+
+    /// Looks up the receivers of the open requests, and resends the requests that may be lost.
+    pub(crate) fn pulls_timer(
+        &mut self,
+        fanout: &mut Fanout,
+        batch: &mut TrafficBatch,
+        io: &mut Io<'_>,
+    ) {
+        if self.reason.is_some() || !self.shared.traits().owns_pulls() {
+            return;
+        }
+        let due = self.shared.with_pulls(|pulls| {
+            // A timer cannot be cancelled, so an earlier timer may have taken this timer's place.
+            pulls.timer_tick.take_if(|tick| *tick <= io.now)?;
+            let now = pulls.now();
+            let due = pulls.open().filter(|inbox| inbox.deadline() <= now).take(MAX_SERVED);
+            let named =
+                due.map(|inbox| (inbox.subscription.clone(), inbox.owner.subject().clone()));
+            Some(named.collect::<Vec<_>>())
+        });
+        let Some(due) = due else { return };
+
+        fanout.trace = self.shared.server.log.trace_enabled();
+        for (sub, subject) in due {
+            self.serve_owner(fanout, io, &sub, &subject);
+        }
+        self.count_traffic(fanout, &TrafficBatch::default(), batch, io.stager.wall_nanos);
+        self.arm_pulls_timer(io);
+    }
+
+    /// Arms the timer for the earliest deadline of all owners.
+    pub(super) fn arm_pulls_timer(&self, io: &mut Io<'_>) {
+        if self.shared.traits().owns_pulls() {
+            self.shared.with_pulls(|pulls| {
+                if let Some(deadline) = pulls.open().map(PullInbox::deadline).min() {
+                    arm_timer(pulls, io, deadline);
+                }
+            });
+        }
+    }
+
+    /// Ends the requests that would be lost with the connection, because the server shuts down.
+    pub(super) fn end_unsent_pulls(&self, io: &mut Io<'_>) {
+        if !self.shared.traits().owns_pulls() {
+            return;
+        }
+        let open: Vec<_> = self
+            .shared
+            .with_pulls(|pulls| pulls.open().map(|it| it.subscription.clone()).collect());
+        for sub in open {
+            self.tell_client(io, &sub, |owner, _, effects| owner.shut_down(effects));
+        }
+    }
+
+    fn serve_owner(
+        &mut self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        sub: &Arc<Subscription>,
+        subject: &[u8],
+    ) {
+        if sub.is_closed() {
+            return self.shared.with_pulls(|pulls| pulls.remove(sub));
+        }
+        let receivers = in_turn(io, || Receivers::of(&self.account, subject));
+        let is_local = receivers.is_local;
+        let mut effects = Vec::new();
+        self.shared.with_pulls(|pulls| {
+            pulls.change(sub, |inbox, now| {
+                inbox.set_receivers(receivers, now);
+                inbox.owner.tick(now, &mut effects);
+            })
+        });
+
+        let mut is_taken = None;
+        for effect in effects {
+            let OwnerEffect::Resend { reply, header, body } = &effect else {
+                self.write_status(io, sub, subject, &effect);
+                continue;
+            };
+            // The user's permissions may have changed since the client sent the request.
+            let body = body.as_bytes();
+            if !self.may_send(Published { subject, reply, header, body }) {
+                return self.tell_client(io, sub, |owner, _, _| owner.disable());
+            }
+            is_taken =
+                Some(self.send_pull(fanout, io, PublishedPull { subject, reply, header, body }));
+        }
+        if let Some(is_taken) = is_taken {
+            self.record_sent(io, sub, is_taken, is_local);
+        }
+    }
+
+    /// Publishes a request in the client's name. Returns whether anybody has taken the request.
+    fn send_pull(&self, fanout: &mut Fanout, io: &mut Io<'_>, pull: PublishedPull<'_>) -> bool {
+        let owned = OwnedMessage::new(pull.header, pull.body);
+        let origin = Origin {
+            client: Some(&self.shared),
+            ..Origin::client(self.shared.cid, self.login.options.echo)
+        };
+        let message = owned.message(pull.subject, pull.reply);
+        fanout.deliver(io.stager, &self.account, &origin, &message, &mut || owned.payload()).any
+    }
+
+    fn record_sent(
+        &self,
+        io: &mut Io<'_>,
+        sub: &Arc<Subscription>,
+        is_taken: bool,
+        is_local: bool,
+    ) {
+        let outcome = match (is_taken, is_local) {
+            (true, _) => PullOutcome::Taken,
+            (false, true) => PullOutcome::UnknownConsumer,
+            (false, false) => PullOutcome::Unreachable,
+        };
+        self.tell_client(io, sub, |owner, now, effects| owner.sent(outcome, now, effects));
+    }
+
+    /// Calls the owner of a subscription, and sends the resulting statuses to the client.
+    fn tell_client(
+        &self,
+        io: &mut Io<'_>,
+        sub: &Arc<Subscription>,
+        call: impl FnOnce(&mut PullOwner, Duration, &mut Vec<OwnerEffect>),
+    ) {
+        let mut effects = Vec::new();
+        let subject = self.shared.with_pulls(|pulls| {
+            pulls.change(sub, |inbox, now| {
+                call(&mut inbox.owner, now, &mut effects);
+                inbox.owner.subject().clone()
+            })
+        });
+        let Some(subject) = subject else { return };
+        effects.iter().for_each(|effect| self.write_status(io, sub, &subject, effect));
+    }
+
+    fn write_status(
+        &self,
+        io: &mut Io<'_>,
+        sub: &Subscription,
+        subject: &[u8],
+        effect: &OwnerEffect,
+    ) {
+        match effect {
+            OwnerEffect::Status { reply, header } => {
+                encode::status(io.reply(), reply, sub.sid(), header.as_bytes());
+            }
+            OwnerEffect::NoResponders(reply) if self.login.options.no_responders => {
+                encode::no_responders(io.reply(), reply, sub.sid(), subject);
+            }
+            OwnerEffect::NoResponders(_) => {}
+            OwnerEffect::Resend { .. } => debug_assert!(false, "only `tick` resends requests"),
+        }
+    }
+}
+
+/// Arms the connection's timer for an owner's `deadline`, unless the timer fires sooner.
+fn arm_timer(pulls: &mut OwnedPulls, io: &mut Io<'_>, deadline: Duration) {
+    let delay = deadline.saturating_sub(pulls.now()).as_micros().div_ceil(1_000);
+    let delay_ms = u64::try_from(delay).unwrap_or(u64::MAX).max(1);
+    let tick = io.now.saturating_add(delay_ms);
+    if pulls.timer_tick.is_none_or(|armed| tick < armed) {
+        pulls.timer_tick = Some(tick);
+        io.arm(TIMER_PULLS, delay_ms);
+    }
+}

@@ -1,0 +1,69 @@
+//! Messages for a client that [owns](crate::core::peers::pulls) pull requests.
+
+use super::{Fanout, Message, Origin, OwnedMessage, Share};
+use crate::core::account::Account;
+use crate::core::peers::ClientShared;
+use crate::core::server::Notice;
+use crate::core::subscription::Subscription;
+use eventloop::Stager;
+use jetstream::consumer::{PULL_OWNER, StatusAction};
+use std::sync::Arc;
+
+impl Fanout {
+    /// Shows a message to the owner of the subscription's pull requests, and then stages what the
+    /// client must get.
+    #[allow(clippy::too_many_arguments)] // Those of `serve_client`.
+    #[inline(never)]
+    pub(super) fn serve_pull_owner<const COUNTS: bool>(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        sub: &Arc<Subscription>,
+        client: &Arc<ClientShared>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        let to = (client, client.traits());
+        match follow(client, sub, message) {
+            StatusAction::Deliver => {
+                self.stage_for_client::<COUNTS>(stager, account, sub, to, origin, message, share)
+            }
+            StatusAction::RemoveTag => {
+                let mut header = message.header().to_vec();
+                jetstream::headers::remove(&mut header, PULL_OWNER);
+                let owned = OwnedMessage::new(&header, b"");
+                let (status, share) = (owned.instead_of(message), &mut || owned.payload());
+                self.stage_for_client::<COUNTS>(stager, account, sub, to, origin, &status, share)
+            }
+            StatusAction::Withhold => true,
+        }
+    }
+}
+
+/// Passes a delivery or a status to the subscription's owner, if the subscription has an owner.
+fn follow(client: &ClientShared, sub: &Arc<Subscription>, message: &Message<'_>) -> StatusAction {
+    let (reply, header) = (message.routed_by(), message.header());
+    if message.is_delivery() {
+        let size = message.shown_as().len() + message.reply.len() + message.len();
+        client.with_pulls(|pulls| {
+            pulls.change(sub, |inbox, now| inbox.owner.delivered(reply, header, size, now))
+        });
+        return StatusAction::Deliver;
+    }
+    if header.is_empty() || header.len() < message.len() {
+        return StatusAction::Deliver;
+    }
+
+    let followed = client.with_pulls(|pulls| {
+        pulls.change(sub, |inbox, now| {
+            let before = inbox.deadline();
+            (inbox.owner.status(reply, header, now), inbox.deadline() < before)
+        })
+    });
+    let Some((action, is_due_sooner)) = followed else { return StatusAction::Deliver };
+    if is_due_sooner {
+        client.notify(Notice::PullsInterrupted);
+    }
+    action
+}
