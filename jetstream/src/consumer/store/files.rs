@@ -124,7 +124,7 @@ impl ConsumerFiles {
         opened.map(|state| (files, state))
     }
 
-    pub(super) fn is_synced(&self) -> bool {
+    fn is_synced(&self) -> bool {
         self.directory.durability == Durability::Synced
     }
 

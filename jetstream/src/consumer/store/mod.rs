@@ -329,11 +329,6 @@ impl ConsumerStore {
         self.files.is_some()
     }
 
-    /// Whether a write of the state survives a power loss.
-    pub fn is_synced(&self) -> bool {
-        self.files.as_ref().is_some_and(|files| files.is_synced())
-    }
-
     pub(super) fn set_directory(&mut self, directory: &Arc<ConsumerDirectory>) {
         if let Some(files) = &mut self.files {
             files.set_directory(directory.clone());
