@@ -357,15 +357,16 @@ impl DiskJob {
     }
 
     /// Takes the removals of directories off the end of a job that has not started, and returns
-    /// them as a job.
-    pub fn split_off_removals(&self) -> DiskJob {
-        let mut removals = DiskJob::default();
-        if let State::Waiting(steps) = &mut *self.state.lock() {
-            let last_other =
-                steps.iter().rposition(|step| !matches!(step, DiskStep::RemoveDir(..)));
-            steps.drain(last_other.map_or(0, |at| at + 1)..).for_each(|step| removals.add(step));
-        }
+    /// those directories.
+    pub fn split_off_removals(&self) -> Vec<PathBuf> {
+        let State::Waiting(steps) = &mut *self.state.lock() else { return Vec::new() };
+        let last_other = steps.iter().rposition(|step| !matches!(step, DiskStep::RemoveDir(..)));
+        let removals = steps.drain(last_other.map_or(0, |at| at + 1)..);
         removals
+            .filter_map(
+                |step| if let DiskStep::RemoveDir(_, dir) = step { Some(dir) } else { None },
+            )
+            .collect()
     }
 
     /// Whether the job has no steps. Meaningful only before the job runs.

@@ -189,6 +189,7 @@ impl Shard {
             self.with_stream(id, now, out, StreamEntry::sync_late);
         }
         self.replies.send_delayed(now, out);
+        self.context(now, out).retry_removals();
         for dropped in self.requests.take_dropped() {
             self.context(now, out).advise_dropped(dropped);
         }

@@ -188,6 +188,16 @@ const DELAY: Duration = Duration::from_millis(500);
 /// The maximum number of delayed replies.
 const MAX_DELAYED: usize = 10_000;
 
+/// How long after a failure the hidden directories of a deletion are removed again.
+const RETRY_REMOVAL_AFTER: Duration = Duration::from_secs(10);
+
+/// The hidden directories of a deletion that has failed.
+struct FailedRemoval {
+    retry_at: Timestamp,
+    account: String,
+    hidden: Vec<PathBuf>,
+}
+
 /// A reply that waits for its time.
 struct Delayed {
     at: Timestamp,
@@ -209,6 +219,8 @@ pub(crate) struct PendingReplies {
     /// The replies that wait for each removal from the disk.
     removals: ById<RemovalId, ThinVec<PendingReply>>,
     last_removal: RemovalId,
+    /// In the order in which they are due. Each has a directory on the disk, which bounds them.
+    failed_removals: VecDeque<FailedRemoval>,
     /// In the order in which they are due.
     delayed: VecDeque<Delayed>,
 }
@@ -253,15 +265,18 @@ impl PendingReplies {
 
     /// The next delayed reply whose time has come.
     fn pop_due(&mut self, now: Timestamp) -> Option<Delayed> {
-        self.deadline().filter(|at| *at <= now).and_then(|_| self.delayed.pop_front())
+        self.delayed.front().filter(|delayed| delayed.at <= now)?;
+        self.delayed.pop_front()
     }
 
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
-        self.delayed.front().map(|delayed| delayed.at)
+        let retry = self.failed_removals.front().map(|failed| failed.retry_at);
+        self.delayed.front().map(|delayed| delayed.at).into_iter().chain(retry).min()
     }
 
     pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.delayed.iter_mut().map(|delayed| &mut delayed.at));
+        step.shift(self.failed_removals.iter_mut().map(|failed| &mut failed.retry_at));
     }
 
     /// Sends the delayed replies whose time has come.
@@ -374,10 +389,26 @@ impl ShardContext<'_> {
     /// Queues the disk job that completes a removal; returns what a reply must wait for. That is
     /// only the sync: the files are unlinked afterwards, which may take seconds.
     pub(crate) fn start_removal(&mut self, account: &str, disk: Arc<DiskJob>) -> SyncTarget {
-        let unlinking = Some(Arc::new(disk.split_off_removals())).filter(|job| !job.is_empty());
+        let hidden = disk.split_off_removals();
         let id = self.replies.begin_removal();
-        self.spawn_removal(JobClass::Sync, (account.to_owned(), id), disk, unlinking);
+        self.spawn_removal(JobClass::Sync, (account.to_owned(), id), disk, hidden);
         SyncTarget::Removal(id)
+    }
+
+    /// Repeats the failed removals that are due.
+    pub(crate) fn retry_removals(&mut self) {
+        while self.replies.failed_removals.front().is_some_and(|it| it.retry_at <= self.now)
+            && let Some(FailedRemoval { account, hidden, .. }) =
+                self.replies.failed_removals.pop_front()
+        {
+            // The rename must be durable before any file goes.
+            let mut sync = DiskJob::default();
+            for parent in hidden.iter().filter_map(|dir| dir.parent()) {
+                sync.sync_dir(self.files.disk().clone(), parent.to_path_buf());
+            }
+            let id = self.replies.begin_removal();
+            self.spawn_removal(JobClass::Sync, (account, id), Arc::new(sync), hidden);
+        }
     }
 
     /// Records a removal from a directory; returns what a reply must wait for. All removals from
@@ -391,16 +422,17 @@ impl ShardContext<'_> {
     pub(crate) fn sync_vacated(&mut self, dir: PathBuf, vacated: Vacated) {
         let mut sync = DiskJob::default();
         sync.sync_dir(self.files.disk().clone(), dir);
-        self.spawn_removal(JobClass::Sync, vacated, Arc::new(sync), None);
+        self.spawn_removal(JobClass::Sync, vacated, Arc::new(sync), Vec::new());
     }
 
-    /// Runs `disk`, sends the replies that wait for the removal, and then runs `unlinking`.
+    /// Runs `disk`, sends the replies that wait for the removal, and then unlinks the `hidden`
+    /// directories, unless `disk` was that unlinking. After a failure, all that is repeated later.
     fn spawn_removal(
         &mut self,
         class: JobClass,
         (account, id): Vacated,
         disk: Arc<DiskJob>,
-        unlinking: Option<Arc<DiskJob>>,
+        hidden: Vec<PathBuf>,
     ) {
         let run = move || disk.run().err().map(|failure| failure.error());
         self.jobs.spawn(class, &account.clone(), run, move |shard, failed, now, out| {
@@ -411,8 +443,18 @@ impl ShardContext<'_> {
             if let Some(error) = &failed {
                 let text = format!("Could not remove a stream or consumer of '{account}': {error}");
                 cx.out.log(Level::Warn, &text);
-            } else if let Some(unlinking) = unlinking {
-                cx.spawn_removal(JobClass::Unlink, (account.clone(), id), unlinking, None);
+                if !hidden.is_empty() {
+                    let retry_at = now.saturating_add(RETRY_REMOVAL_AFTER);
+                    let failed = FailedRemoval { retry_at, account: account.clone(), hidden };
+                    cx.replies.failed_removals.push_back(failed);
+                }
+            } else if !hidden.is_empty() && !matches!(class, JobClass::Unlink) {
+                let mut unlinking = DiskJob::default();
+                for dir in &hidden {
+                    unlinking.remove_dir(cx.files.disk().clone(), dir.clone());
+                }
+                let vacated = (account.clone(), id);
+                cx.spawn_removal(JobClass::Unlink, vacated, Arc::new(unlinking), hidden);
             }
 
             // Until its last removal the account's directory is not empty, and may take long to
@@ -434,7 +476,9 @@ impl ShardContext<'_> {
         if self.files.exists(&dir) != Ok(false) {
             let mut removal = DiskJob::default();
             removal.remove_dir(self.files.disk().clone(), dir);
-            self.start_removal(account, Arc::new(removal));
+            // A failure is not repeated, because the name may be in use again by then.
+            let vacated = (account.to_owned(), self.replies.begin_removal());
+            self.spawn_removal(JobClass::Unlink, vacated, Arc::new(removal), Vec::new());
         }
     }
 }
