@@ -148,6 +148,10 @@ impl Store for LeasedStore {
         self.store.with(|store| store.has_unsynced()).unwrap_or_default()
     }
 
+    fn flush_waits(&self) -> bool {
+        self.store.with(|store| store.flush_waits()).unwrap_or_default()
+    }
+
     fn removal_waits(&self) -> bool {
         self.store.with(|store| store.removal_waits()).unwrap_or_default()
     }

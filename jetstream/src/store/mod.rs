@@ -573,6 +573,11 @@ pub trait Store: Send {
     /// Removes a message for good; false when it was gone already.
     fn remove(&mut self, sequence: StreamSequence) -> StoreResult<bool>;
 
+    /// Whether [`Store::flush`] would first wait for the syncs of a purge.
+    fn flush_waits(&self) -> bool {
+        false
+    }
+
     /// Whether the next removal must first wait for the disk, as [`Store::prepare_removal`] does.
     fn removal_waits(&self) -> bool {
         false

@@ -196,7 +196,9 @@ impl StreamEntry {
         let is_replicated = self.stream.is_replicated();
         let commit = self.stream.guarantees().commit;
         let is_durable = commit == Commit::Durable && !is_async && !is_replicated;
-        let syncs = in_files && (is_durable || !self.responses.is_empty());
+        // A flush runs on the shard, so a job takes its place if the flush would wait for syncs.
+        let flush_waits = !is_replicated && self.stream.store().flush_waits();
+        let syncs = in_files && (is_durable || flush_waits || !self.responses.is_empty());
 
         if syncs && self.sync.job != SyncJob::None {
             // A periodic sync is under way. Its end starts another one if that is needed.

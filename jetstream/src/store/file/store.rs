@@ -279,6 +279,10 @@ impl Store for FileStore {
         self.remove_message(sequence.get())
     }
 
+    fn flush_waits(&self) -> bool {
+        self.syncs.is_purging()
+    }
+
     fn removal_waits(&self) -> bool {
         self.has_displaced()
     }
