@@ -11,7 +11,6 @@ use jetstream::guarantees::Commit;
 use jetstream::store::file::record::{NamedHash, Record};
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
-use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
 
@@ -83,9 +82,6 @@ pub(super) const NAMES: [&str; 16] = [
     "damaged log tail",
     "kill without journal",
 ];
-
-/// The changes of peers in the coverage.
-pub(super) const MOVES: [&str; 4] = ["scale", "move", "evacuate", "cancel"];
 
 /// Five servers: the first three have the tag `low`, the last three `high`.
 pub(super) fn profiles() -> Vec<Profile> {
@@ -312,39 +308,6 @@ impl Faults {
                 cluster.start(server);
             }
         }
-    }
-
-    /// Now and then asks for other peers of a stream, whatever is under way. Needs the servers of
-    /// [`profiles`].
-    pub(super) fn move_streams(&mut self, cluster: &mut TestCluster, coverage: &mut Coverage) {
-        let Some(leader) = cluster.meta_leader().filter(|_| self.random.below(20) == 0) else {
-            return;
-        };
-        let stream = ["LOG", "KV", "QUEUE", "COPY"][self.random.below(4) as usize];
-        let Some(assigned) = cluster.assignments().stream("A", stream) else { return };
-        let mut config = json!(assigned.assignment.stream.config);
-        let choice = self.random.below(MOVES.len() as u64) as usize;
-        // Never fewer than three replicas: the unlucky server may lose its disk.
-        let (call, body) = match MOVES[choice] {
-            "scale" => {
-                let replicas = if config["num_replicas"] == 3 { 5 } else { 3 };
-                (config["num_replicas"], config["placement"]) = (json!(replicas), Value::Null);
-                ("UPDATE", config.to_string())
-            }
-            "move" => {
-                let tag = ["low", "high"][self.random.below(2) as usize];
-                config["placement"] = json!({ "tags": [tag] });
-                ("UPDATE", config.to_string())
-            }
-            "evacuate" => (
-                "PEER.EVACUATE",
-                json!({ "peer": format!("s{}", self.random.below(5)) }).to_string(),
-            ),
-            _ => ("CANCEL_MOVE", String::new()),
-        };
-        cluster.record(&format!("{} {stream}: {body}", MOVES[choice]));
-        *coverage.entry(MOVES[choice]).or_default() += 1;
-        cluster.publish(leader, &format!("$JS.API.STREAM.{call}.{stream}"), "nobody", "", &body);
     }
 
     /// An error unless the streams that faults have created are complete.

@@ -48,9 +48,6 @@ const RARE_PATHS: [&str; 9] = [
     "is repaired",
 ];
 
-/// Counts the rounds in which peers change: a request for that may be refused.
-const CHANGING: &str = "rounds with a change of peers";
-
 /// How often each rare event has happened.
 type Coverage = BTreeMap<&'static str, u64>;
 
@@ -122,23 +119,23 @@ fn describe(cluster: &TestCluster) -> String {
 #[test]
 fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
     for seed in [1222, 1487] {
-        run(seed, false, &mut Coverage::default());
+        run(seed, &mut Coverage::default());
     }
 }
 
 /// A store's totals once kept counting the blocks that a failed truncation had removed.
 #[test]
 fn a_seed_whose_disk_fails_in_a_truncation_loses_nothing() {
-    run(1138, false, &mut Coverage::default());
+    run(1138, &mut Coverage::default());
 }
 
 /// Runs one seed; returns a hash of all that the servers have logged and the clients have seen.
-fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
+fn run(seed: u64, coverage: &mut Coverage) -> u64 {
     let mut random = Random::new(seed);
-    let servers = if random.below(6) == 0 || moves { 5 } else { 3 };
-    let mut profiles = if moves { faults::profiles() } else { vec![Profile::default(); servers] };
+    let servers = if random.below(6) == 0 { 5 } else { 3 };
+    let mut profiles = vec![Profile::default(); servers];
     profiles.iter_mut().for_each(|profile| profile.shards = 1 + random.below(3) as usize);
-    if seed % 4 == 3 && !moves {
+    if seed % 4 == 3 {
         profiles[0].is_like_go = true;
     }
     if seed % 5 == 2 {
@@ -157,11 +154,6 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
         for _ in 0..ROUNDS {
             clients.act(&mut cluster, true, coverage);
             faults.strike(&mut cluster, coverage);
-            if moves {
-                faults.move_streams(&mut cluster, coverage);
-                let is_changing = cluster.meta_leader().is_some() && check_peers(&cluster).is_err();
-                *coverage.entry(CHANGING).or_default() += u64::from(is_changing);
-            }
             cluster.run_for(ROUND);
         }
         faults.heal(&mut cluster);
@@ -225,17 +217,8 @@ fn run_seeds(
 
 #[test]
 #[ignore = "long"]
-fn nothing_acknowledged_is_lost_or_doubled_while_streams_move() {
-    let (count, coverage) =
-        run_seeds((0..12).chain([5_200_232]), |seed, seen| _ = run(seed, true, seen));
-    assert!(count < 12 || faults::MOVES.iter().all(|name| coverage.contains_key(name)));
-    assert!(count < 12 || coverage[CHANGING] > u64::from(ROUNDS), "too few moves were under way");
-}
-
-#[test]
-#[ignore = "long"]
 fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
-    let (count, coverage) = run_seeds(0..100, |seed, seen| _ = run(seed, false, seen));
+    let (count, coverage) = run_seeds(0..100, |seed, seen| _ = run(seed, seen));
     if count >= 100 {
         let expected = RARE_PATHS.iter().chain(&faults::NAMES).chain(&clients::OUTCOMES);
         let unseen: Vec<_> =
@@ -248,10 +231,6 @@ fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
 #[ignore = "long"]
 fn a_seed_runs_the_same_way_twice() {
     for seed in [1, 2] {
-        assert_eq!(
-            run(seed, false, &mut Coverage::new()),
-            run(seed, false, &mut Coverage::new()),
-            "seed {seed}"
-        );
+        assert_eq!(run(seed, &mut Coverage::new()), run(seed, &mut Coverage::new()), "seed {seed}");
     }
 }

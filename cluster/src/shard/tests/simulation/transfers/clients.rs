@@ -73,12 +73,6 @@ impl Producer {
         self.requests.send(cluster, payload.clone(), self.stream, "", &payload);
     }
 
-    /// Publishes a message that may have been published before.
-    pub(super) fn publish_with_id(&mut self, cluster: &mut TestCluster, id: u64) {
-        let (payload, line) = (format!("id-{id}"), format!("Nats-Msg-Id: {id}"));
-        self.requests.send(cluster, payload.clone(), self.stream, &line, &payload);
-    }
-
     pub(super) fn acknowledged(&mut self, cluster: &mut TestCluster) -> &BTreeSet<String> {
         for (payload, reply) in self.requests.replies(cluster) {
             if serde_json::from_slice(&reply.payload).is_ok_and(|ack: Value| ack["error"].is_null())

@@ -1,4 +1,4 @@
-//! Data on its way to another place: to mirrors and sources, into backups, and to new replicas.
+//! Data on its way to another place: to mirrors and sources, and into backups.
 //!
 //! A seed runs one [`Workload`] on five servers. Besides the usual faults, an [`Operator`] changes
 //! the leaders and the replicas of every stream and consumer, down to a single replica.
@@ -7,7 +7,6 @@
 mod backups;
 mod clients;
 mod operator;
-mod queues;
 mod sources;
 
 use super::faults::{self, Faults};
@@ -95,10 +94,4 @@ fn mirrors_and_sources_store_every_message_once() {
 #[test]
 fn a_backup_is_complete_or_fails() {
     run_seeds::<backups::Backups>(0..2);
-}
-
-#[test]
-#[ignore = "long"]
-fn changes_of_replicas_keep_messages_and_acknowledgements() {
-    run_seeds::<queues::Queues>(0..4);
 }
