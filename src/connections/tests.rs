@@ -3,7 +3,7 @@
 
 use super::links::{self, Cluster, Gateways, Leafnodes};
 use super::server::*;
-use super::worker::{ConnectionOrigin, ReactorMessage, Worker};
+use super::worker::{ConnectionOrigin, Worker};
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::options::Options;
 use crate::base::logging::Logger;

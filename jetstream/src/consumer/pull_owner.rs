@@ -393,7 +393,12 @@ impl PullOwner {
             !self.heartbeat.is_zero() && self.resent_at.is_none_or(|at| at < late_at);
         let missing_heartbeat = awaits_heartbeat.then_some(late_at);
 
-        [self.resend_at, missing_status, missing_heartbeat].into_iter().flatten().min()
+        // A client can send statuses to itself, and must not gain much work from each.
+        let pause = RESEND_DELAY * self.open_requests() as u32;
+        let earliest = self.resent_at.map_or(Duration::ZERO, |at| at + pause);
+        let interrupted = self.resend_at.map(|due| due.max(earliest));
+
+        [interrupted, missing_status, missing_heartbeat].into_iter().flatten().min()
     }
 
     /// Resends the requests that may be lost, and ends those among them that have expired.

@@ -24,18 +24,27 @@ pub struct OpenPull {
     pub reply: Bytes,
     /// The tag of the latest request, if the requests have an owner.
     pub tag: Option<PullTag>,
+    /// The messages and bytes that are left of the requests with heartbeats, if there are any.
+    pub left: Option<(i64, i64)>,
 }
 
 impl OpenPull {
     /// A pull request of which only the reply subject is known.
     pub fn to(reply: Bytes) -> OpenPull {
-        OpenPull { reply, tag: None }
+        OpenPull { reply, tag: None, left: None }
     }
 
-    /// Keeps the latest request for each reply subject.
+    /// Adds up the requests that share a reply subject.
     pub(crate) fn merge(mut all: Vec<OpenPull>) -> Vec<OpenPull> {
         all.sort_unstable_by(|a, b| a.reply.cmp(&b.reply).then(b.tag.cmp(&a.tag)));
-        all.dedup_by(|next, first| next.reply == first.reply);
+        all.dedup_by(|next, first| {
+            let is_same = next.reply == first.reply;
+            if is_same && let Some((messages, bytes)) = next.left {
+                let sum = first.left.get_or_insert_default();
+                *sum = (sum.0.saturating_add(messages), sum.1.saturating_add(bytes));
+            }
+            is_same
+        });
         all
     }
 }
@@ -102,14 +111,11 @@ impl Unserved {
     /// A former leader's pull request, which must be repeated. `pin_fields` are header lines that
     /// the request's owner passes to the next leader.
     pub(crate) fn interrupted_pull(request: OpenPull, pin_fields: &str) -> Unserved {
-        let status = match request.tag {
-            Some(_) => format!("NATS/1.0 409 Leadership Change\r\n{pin_fields}\r\n"),
-            None => LEADERSHIP_CHANGE.to_owned(),
-        };
-        Unserved {
-            reply: request.reply,
-            content: Content::Interrupted(tagged(status, request.tag)),
+        let mut status = leadership_change(request.left, request.tag);
+        if request.tag.is_some() {
+            status.insert_str(status.len() - "\r\n".len(), pin_fields);
         }
+        Unserved { reply: request.reply, content: Content::Interrupted(status) }
     }
 
     /// About the bytes of memory that the request takes.
@@ -149,8 +155,10 @@ impl Unserved {
                 let plain = Outgoing::new(Cause::Request, &message.subject, &message.payload);
                 send(Outgoing { reply: &self.reply, header: &message.header, ..plain });
             }
-            Content::OwnedPull(tag, _) => {
-                self.send_status(&tagged(LEADERSHIP_CHANGE.to_owned(), Some(*tag)), send);
+            Content::OwnedPull(tag, request) => {
+                let has_heartbeats = !request.heartbeat.is_zero();
+                let left = has_heartbeats.then_some((request.batch, request.max_bytes.max(0)));
+                self.send_status(&leadership_change(left, Some(*tag)), send);
             }
             Content::Interrupted(status) => self.send_status(status, send),
         }
@@ -182,4 +190,14 @@ impl Unserved {
             send(Outgoing { header: status.as_bytes(), ..Outgoing::answer(&self.reply, b"") });
         }
     }
+}
+
+/// The status for an interrupted request. It reaches the client if the request has no owner, or has
+/// outlived the owner's connection. Some libraries pull again only if they are told what was `left`.
+fn leadership_change(left: Option<(i64, i64)>, tag: Option<PullTag>) -> String {
+    let status = match left {
+        Some((messages, bytes)) => counts("409 Leadership Change", messages, bytes),
+        None => LEADERSHIP_CHANGE.to_owned(),
+    };
+    tagged(status, tag)
 }

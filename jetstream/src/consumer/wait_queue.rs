@@ -72,7 +72,8 @@ impl WaitingRequest {
     }
 
     pub(super) fn open_pull(&self) -> OpenPull {
-        OpenPull { reply: self.reply.clone(), tag: self.tag }
+        let left = (!self.heartbeat.is_zero()).then_some((self.remaining, self.bytes));
+        OpenPull { reply: self.reply.clone(), tag: self.tag, left }
     }
 
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {

@@ -963,8 +963,11 @@ impl Client {
     fn own_subscription(&self, reply: &[u8]) -> Option<Arc<Subscription>> {
         let mut matches = ::sublist::Matches::new();
         self.account.sublist().match_into(reply, &mut matches);
-        let mut plain = matches.plain().iter();
-        plain.find(|s| matches!(&s.to, Destination::Client(c) if c.cid == self.shared.cid)).cloned()
+        matches.plain().iter().find(|sub| self.has_made(sub)).cloned()
+    }
+
+    fn has_made(&self, sub: &Subscription) -> bool {
+        matches!(&sub.to, Destination::Client(client) if client.cid == self.shared.cid)
     }
 
     // ---- closing ----

@@ -1,7 +1,7 @@
 //! Drives the [owners](PullOwner) of a connection's pull requests.
 //!
-//! A request has an owner if the server can have links, and a subscription of the same connection
-//! matches the reply subject. On a server without links, a consumer ends together with its clients'
+//! A request has an owner if the server can have links, and exactly one subscription of the same
+//! connection matches the reply subject. On a server without links, a consumer ends together with its clients'
 //! connections, so no request can be lost.
 
 use super::{Client, TIMER_PULLS};
@@ -12,7 +12,7 @@ use crate::core::auth::read_permissions::Published;
 use crate::core::delivery::{Fanout, Origin, OwnedMessage};
 use crate::core::peers::pulls::{OwnedPulls, PullInbox, Receivers};
 use crate::core::subscription::Subscription;
-use ::sublist::Subscription as _;
+use ::sublist::{Matches, Subscription as _};
 use eventloop::Io;
 use jetstream::consumer::{OwnerEffect, PublishedPull, PullAction, PullOutcome, PullOwner};
 use parser::client::Pub;
@@ -39,7 +39,7 @@ impl Client {
         if !can_own {
             return false;
         }
-        let Some(sub) = in_turn(io, || self.own_subscription(p.reply)) else { return false };
+        let Some(sub) = in_turn(io, || self.only_own_subscription(p.reply)) else { return false };
         let receivers = in_turn(io, || Receivers::of(&self.account, p.subject));
         let is_local = receivers.is_local;
 
@@ -130,6 +130,16 @@ impl Client {
         for sub in open {
             self.tell_client(io, &sub, |owner, _, effects| owner.shut_down(effects));
         }
+    }
+
+    /// The subscription of this connection that matches a reply subject, unless several do. The
+    /// others would get the statuses that the owner withholds.
+    fn only_own_subscription(&self, reply: &[u8]) -> Option<Arc<Subscription>> {
+        let mut matches = Matches::new();
+        self.account.sublist().match_into(reply, &mut matches);
+        let mut own = matches.plain().iter().filter(|sub| self.has_made(sub));
+        let first = own.next()?;
+        own.next().is_none().then(|| first.clone())
     }
 
     fn serve_owner(

@@ -552,8 +552,8 @@ impl ConsumerReplica {
         }
 
         self.start_delivering(stream.map(StreamReplica::id), cx);
-        // Deliveries complete requests, and a follower that has restarted knows no
-        // request. Both keep the group awake, and so among the checked ones.
+        // Deliveries change what is left of the requests, and a follower that has restarted knows
+        // none. Both keep the group awake, and so among the checked ones.
         if cx.engine.consumer(self.consumer).is_some_and(ConsumerEntry::has_waiting_requests) {
             cx.work.pulls.record(self.id, cx.time);
         }

@@ -13,7 +13,8 @@
 //! $JSC.PULLS.<peer id of the follower>:  group name · for each request: ' ' reply subject
 //! ```
 //!
-//! The header `Tags` has a word for each request: its [`PullTag`], or `-` if it has no owner.
+//! The header `Details` has a word for each request: its [`PullTag`] if it has an owner, followed by
+//! `/messages/bytes` if it has heartbeats. A word begins with `-` in place of a missing tag.
 //!
 //! Invariant: a request waits no longer than one interval to be shared, however many follow it,
 //! unless the lists of its account exceed [`MAX_BYTES_PER_SECOND`].
@@ -31,8 +32,8 @@ use std::collections::BTreeMap;
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
 /// The subject on which a server that holds a request sends the name of its consumer's group.
 pub(crate) const WAKE_SUBJECT: &str = "$JSC.WAKE";
-/// The header with the tags of the requests.
-const TAGS: &str = "Tags";
+/// The header with the tags of the requests, and what is left of them.
+const DETAILS: &str = "Details";
 /// The least time between two lists of a busy consumer. Requests that are served sooner are never
 /// shared.
 const INTERVAL: Time = Time::from_millis(50);
@@ -116,17 +117,21 @@ pub(crate) fn send(
     let Some(raft) = cx.groups.raft(id) else { return 0 };
     let mut list = group.as_bytes().to_vec();
     let mut words = Vec::new();
-    for OpenPull { reply, tag } in requests.iter().take(MAX_KEPT) {
+    for OpenPull { reply, tag, left } in requests.iter().take(MAX_KEPT) {
         if list.len() >= MAX_LIST_BYTES {
             break;
         }
         list.push(b' ');
         list.extend_from_slice(reply);
-        words.push(tag.map_or("-".to_owned(), |tag| tag.to_string()));
+        let tag = tag.map_or("-".to_owned(), |tag| tag.to_string());
+        words.push(match left {
+            Some((messages, bytes)) => format!("{tag}/{messages}/{bytes}"),
+            None => tag,
+        });
     }
     let mut header = Vec::new();
-    if requests.iter().any(|it| it.tag.is_some()) {
-        headers::append(&mut header, TAGS, &words.join(" "));
+    if requests.iter().any(|it| it.tag.is_some() || it.left.is_some()) {
+        headers::append(&mut header, DETAILS, &words.join(" "));
     }
 
     let mut sent_bytes = 0;
@@ -143,10 +148,12 @@ pub(crate) fn send(
 pub(super) fn decode<'a>(header: &[u8], list: &'a [u8]) -> Option<(&'a str, Vec<OpenPull>)> {
     let mut parts = list.split(|byte| *byte == b' ');
     let group = std::str::from_utf8(parts.next()?).ok()?;
-    let mut words = headers::value(header, TAGS).unwrap_or_default().split(|byte| *byte == b' ');
-    let request = |reply| OpenPull {
-        reply: Bytes::copy_from_slice(reply),
-        tag: words.next().and_then(PullTag::parse),
+    let mut words = headers::value(header, DETAILS).unwrap_or_default().split(|byte| *byte == b' ');
+    let request = |reply| {
+        let mut details = words.next().unwrap_or_default().split(|byte| *byte == b'/');
+        let tag = details.next().and_then(PullTag::parse);
+        let mut number = || str::from_utf8(details.next()?).ok()?.parse::<i64>().ok();
+        OpenPull { reply: Bytes::copy_from_slice(reply), tag, left: number().zip(number()) }
     };
     Some((group, parts.take(MAX_KEPT).map(request).collect()))
 }
@@ -183,8 +190,8 @@ mod tests {
 
     #[test]
     fn a_follower_keeps_a_bounded_part_of_a_list() {
-        let owned = OpenPull { reply: "b".into(), tag: PullTag::parse(b"5.7") };
-        let decoded = decode(b"NATS/1.0\r\nTags: - 5.7\r\n\r\n", b"G a b");
+        let owned = OpenPull { reply: "b".into(), tag: PullTag::parse(b"5.7"), left: Some((3, 9)) };
+        let decoded = decode(b"NATS/1.0\r\nDetails: - 5.7/3/9\r\n\r\n", b"G a b");
         assert!(owned.tag.is_some());
         assert_eq!(decoded, Some(("G", vec![OpenPull::to("a".into()), owned])));
         assert_eq!(decode(b"", b"\xff a"), None);
