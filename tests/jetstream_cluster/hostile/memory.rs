@@ -22,8 +22,8 @@ const ACCOUNTS: &str = "accounts {
 system_account: SYS
 no_auth_user: a";
 
-fn single_server() -> Cluster {
-    let jetstream = format!("max_working_memory: {LIMIT}, shards: 2");
+fn single_server(limit: u64) -> Cluster {
+    let jetstream = format!("max_working_memory: {limit}, shards: 2");
     let layout = Layout { accounts: ACCOUNTS.to_owned(), jetstream, ..Layout::of(1) };
     let mut server = Cluster::plan(layout);
     server.nodes[0].is_clustered = false;
@@ -63,7 +63,7 @@ fn assert_bounded(server: &Server, purpose: &str, bound: u64, allocated_before: 
 #[test]
 fn held_messages_stop_at_the_limit_also_after_a_restart() {
     const MESSAGES: u64 = 30_000;
-    let mut server = single_server();
+    let mut server = single_server(LIMIT);
     let mut tenant = server.client(0);
     tenant.create_stream(json!({ "name": "S" }));
     (1..MESSAGES).for_each(|_| tenant.send("S", "", &[], b""));
@@ -111,7 +111,7 @@ fn held_messages_stop_at_the_limit_also_after_a_restart() {
 /// The id of a pin was not counted, and pull requests took 580 MB.
 #[test]
 fn waiting_pulls_stop_at_the_limit() {
-    let server = single_server();
+    let server = single_server(LIMIT);
     let mut tenant = server.client(0);
     tenant.create_stream(json!({ "name": "S" }));
     for name in ["a", "b", "quiet"] {
@@ -164,7 +164,8 @@ fn waiting_pulls_stop_at_the_limit() {
 
 #[test]
 fn message_ids_stop_at_the_limit() {
-    let server = single_server();
+    const SMALL_LIMIT: u64 = 8 * MIB;
+    let server = single_server(SMALL_LIMIT);
     let mut tenant = server.client(0);
     let window = 3_600_000_000_000_u64;
     tenant.create_stream(
@@ -173,7 +174,7 @@ fn message_ids_stop_at_the_limit() {
     let before = allocated(&server[0]);
 
     let mut ids = (0..).map(|n| format!("{n:036}"));
-    let refused = (0..300).find_map(|_| {
+    let refused = (0..100).find_map(|_| {
         for id in ids.by_ref().take(1_000) {
             tenant.send("S", "", &[("Nats-Msg-Id", id.as_str())], b"");
         }
@@ -181,8 +182,8 @@ fn message_ids_stop_at_the_limit() {
         (error_code(&reply) != 0).then_some(reply)
     });
     assert_eq!(refused.as_ref().map(error_code), Some(10002));
-    assert_bounded(&server[0], "message_ids", LIMIT, before);
-    tenant.publish("S", "no id");
+    assert_bounded(&server[0], "message_ids", SMALL_LIMIT, before);
+    assert_eq!(error_code(&tenant.request("S", "no id").json()), 0);
 }
 
 /// Servers passed 700 MB, and did so again after a restart. The account has the default limit, which
@@ -194,9 +195,9 @@ fn consumers_that_deliver_into_a_replicated_stream_wait_for_it_also_after_a_rest
     let mut tenant = cluster.client(0);
     tenant.create_stream(json!({ "name": "S", "num_replicas": 3 }));
     tenant.create_stream(json!({ "name": "T", "num_replicas": 3, "max_msgs": 20 }));
-    for _ in 0..20 {
-        tenant.publish("S", &"x".repeat(100_000));
-    }
+    // With message ids, `T` would drop the redeliveries as duplicates.
+    (0..20).for_each(|_| tenant.send("S", "", &[], &vec![b'x'; 100_000]));
+    tenant.wait_for_messages("S", 20);
     let before = cluster[0].peak_resident_bytes();
     for name in ["a", "b", "c"] {
         let config = json!({
