@@ -35,9 +35,9 @@ use xxhash_rust::xxh64::xxh64;
 pub(crate) const PREFIX: &str = "$JSC.STANDBY.";
 /// The reply of a successor that has subscribed.
 pub(super) const ACCEPTED: &[u8] = b"1";
-/// How long a successor stands by. A hand-over takes milliseconds, and over a second only if the
-/// successor has a backlog of entries to apply.
-const MAX_STANDBY: Time = Time::from_secs(4);
+/// How long a successor stands by: longer than an election timeout. A hand-over takes milliseconds,
+/// and seconds only on stalled servers.
+const MAX_STANDBY: Time = Time::from_secs(10);
 /// How long a new leader waits for the final message. Its predecessor may have died.
 const MAX_FINAL_WAIT: Time = Time::from_millis(250);
 /// How long a publish can be on its way to the successor after the leader has taken it: longer than
@@ -520,6 +520,9 @@ mod tests {
                 cluster.log()
             );
 
+            if !loses_final_notice {
+                cluster.start(leader);
+            }
             cluster.send("s.a", "", "last");
             let mut content = cluster.content("S");
             content.sort();

@@ -33,7 +33,10 @@ use std::collections::BTreeMap;
 pub(crate) const PREFIX: &str = "$JSC.DRAIN.";
 /// The token in the subject of a successor's answer.
 const STANDBY_TOKEN: &str = "standby";
-/// How long a leader waits for its successor's answer, and then for the replies to a probe.
+/// How long a leader waits for its successor's answer. It serves publishers meanwhile, so only a
+/// shutdown limits this time.
+const MAX_ANSWER_WAIT: Time = Time::from_secs(1);
+/// How long a leader waits for the replies to a probe.
 const MAX_PROBE_WAIT: Time = Time::from_millis(250);
 /// How long after the replies to a probe a publish may still arrive: it takes another connection.
 const TRANSIT: Time = Time::from_millis(25);
@@ -131,7 +134,7 @@ fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
     };
     let has_subjects = cx.engine.stream(stream).is_some_and(|it| !it.config().subjects.is_empty());
     let successor = successor.filter(|peer| has_subjects && cx.has_extensions(*peer));
-    let may_wait = cx.time < since + MAX_PROBE_WAIT;
+    let may_wait = cx.time < since + MAX_ANSWER_WAIT;
     let probing = Phase::Probing(cx.work.stream_drains.next_probe);
 
     let phase = match (phase, successor) {
@@ -289,7 +292,7 @@ mod tests {
             cluster.mute(muted);
             cluster.publish(0, "$JS.API.STREAM.LEADER.STEPDOWN.S", "nobody", "", "");
             for still_leads in [waits, false] {
-                cluster.run_for(Duration::from_millis(200));
+                cluster.run_for(super::MAX_ANSWER_WAIT + Duration::from_millis(200));
                 assert_eq!(cluster.leader_of("S") == leader, still_leads, "{muted:?}");
             }
         }
