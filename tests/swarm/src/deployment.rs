@@ -1,6 +1,7 @@
 //! What the swarm needs from the servers under test, whether simulated or real.
 
 use crate::{Fault, Time};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -114,6 +115,11 @@ pub trait Deployment {
     fn problems(&mut self, server: usize) -> Vec<Problem>;
     /// Reads the replica of a stream on a running server; `Ok(None)` if the server has no replica.
     fn content(&mut self, server: usize, stream: &str) -> Result<Option<Content>, String>;
+    /// The infos of a stream's consumers in `/jsz` of a running server, followers included. A
+    /// deployment that returns none leaves the replicas of consumers uncompared.
+    fn consumer_infos(&mut self, _server: usize, _stream: &str) -> Vec<Value> {
+        Vec::new()
+    }
     /// The files of streams, consumers and their RAFT logs on a server.
     fn asset_files(&mut self, server: usize) -> Vec<String>;
 }

@@ -7,8 +7,9 @@
 //! fault kind="kill" on="A" millis=2000
 //! ```
 //!
-//! The values are JSON. Every program ends with an implicit `check`. The ledger is right for any
-//! sequence of generated steps, so the shrinker may remove any step or setting.
+//! The values are JSON. In a request, a subject in the place of `seq` stands for the latest sequence
+//! that the subject is known to have had. Every program ends with an implicit `check`. The ledger
+//! is right for any sequence of generated steps, so the shrinker may remove any step or setting.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -83,9 +84,11 @@ pub(crate) enum Step {
         stream: String,
         request: Value,
     },
-    /// Deletes a stream, and restores its latest backup.
+    /// Deletes a stream, and restores its latest backup with these fields changed.
     Restore {
         stream: String,
+        #[serde(default)]
+        config: Value,
     },
     /// Creates the consumer `STREAM.NAME`, or changes these fields of its configuration.
     Consumer {
@@ -132,16 +135,21 @@ pub(crate) enum Step {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Publish {
+    /// `A.*` stands for `A.x`, `A.y` and `A.z` in turn.
     pub subject: String,
     pub count: u64,
     /// The bytes that follow the unique number in each payload.
     pub padding: usize,
     /// The milliseconds between two messages.
     pub every: u64,
+    /// A check does not wait for the remaining messages, but stops the producer after the faults.
+    pub steady: bool,
     /// The messages form an atomic batch.
     pub atomic: bool,
     /// Each message is a schedule that fires once, after this many milliseconds.
     pub schedule: u64,
+    /// The messages go to the subject of the stream's latest schedule, which cancels the schedule.
+    pub cancels: bool,
     /// The value `last` stands for the sequence that an `Expected` header needs to succeed. The
     /// position of the message in this step is appended to an id.
     pub headers: BTreeMap<String, String>,
@@ -154,6 +162,8 @@ pub(crate) struct Work {
     pub consumer: String,
     /// The worker uses these answers in turn. An empty list stops the worker.
     pub answers: Vec<Answer>,
+    /// The first three deliveries of a message get the same answer, so some messages always fail.
+    pub repeats_answers: bool,
     /// The size of a pull; 0 for 100.
     pub batch: u64,
     /// The lifetime of a pull in milliseconds; 0 for 30 seconds.
@@ -169,6 +179,8 @@ pub(crate) enum Answer {
     Ack,
     /// Asks the server to confirm the acknowledgement.
     AckSync,
+    /// Like `AckSync`, after the worker has gone on with later deliveries for a while.
+    AckLate,
     Nak,
     NakWithDelay,
     /// Reports progress once, and then lets the delivery time out.
@@ -225,6 +237,8 @@ pub enum Fault {
     FullDisk,
     /// Every access to the message files of a stream fails.
     ReadError,
+    /// The directory with the message files of a stream is missing, as on an unmounted volume.
+    MissingDirectory,
     /// A user of the system account subscribes to `>`.
     Observer,
     /// The server restarts with an empty disk.

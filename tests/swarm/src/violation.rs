@@ -12,11 +12,13 @@ pub enum Kind {
     Kept,
     /// A stream has a message twice, or two messages with one id within the duplicate window.
     Duplicated,
-    /// A message has another sequence, subject or payload than before.
+    /// A message has another sequence, subject, header or payload than before.
     Changed,
     /// A stream has accepted a message whose expected sequence was wrong.
     ExpectationIgnored,
-    /// Healthy replicas of a stream hold different messages.
+    /// A copy has the messages of an origin in another order than the origin.
+    Reordered,
+    /// Healthy replicas of a stream hold different messages, or those of a consumer different states.
     ReplicasDiffer,
     /// A stream or consumer exists, or does not exist, or has settings, contrary to the replies.
     WrongAsset,
@@ -28,6 +30,8 @@ pub enum Kind {
     Redelivered,
     /// A consumer has nothing left to deliver, although the consumer owes a message.
     NotDelivered,
+    /// A consumer's `num_redelivered` contradicts the deliveries.
+    WrongCount,
     /// A mirror or source lacks a message of its origin.
     NotCopied,
     /// A schedule has not produced its message.
@@ -38,7 +42,7 @@ pub enum Kind {
     Stalled,
     /// The list of problems has an entry that nothing in the program explains.
     FalseProblem,
-    /// Files or usage remain after all streams were deleted.
+    /// Files or usage remain after their messages or streams have gone.
     Leak,
     /// The server or the test has panicked.
     Panic,

@@ -85,7 +85,10 @@ struct Subscription {
 
 impl Subscription {
     fn may_match(&self, subject: &str) -> bool {
-        subject.as_bytes().get(..self.literal) == self.subject.as_bytes().get(..self.literal)
+        let Some(last) = self.literal.checked_sub(1) else { return true };
+        let (own, other) = (self.subject.as_bytes(), subject.as_bytes());
+        // Simulations spend much time here, and most subjects differ in the last byte.
+        last < other.len() && own[last] == other[last] && own[..last] == other[..last]
     }
 }
 
@@ -677,8 +680,7 @@ impl TestCluster {
 
     /// Lets a paused server continue. It reads the connection of the clients' account first, and
     /// handles those messages before the system account's and before any of its timers.
-    #[cfg(test)]
-    pub(crate) fn resume_with_clients_first(&mut self, server: usize) {
+    pub fn resume_with_clients_first(&mut self, server: usize) {
         self.settle();
         let waiting = self.paused.remove(&server).expect("a paused server");
         let (clients, others): (Vec<_>, Vec<_>) = waiting.into_iter().partition(

@@ -1,68 +1,107 @@
 //! The settings that programs draw.
 //!
 //! Each line is one feature: fields that belong together, each with the values to choose from.
-//! A seed enables about half of the lines. `SEC` turns a number of seconds into nanoseconds.
+//! `SEC` turns a number of seconds into nanoseconds, and `$` stands for the first token of a subject.
+
+/// Features that exclude each other, or that are drawn for the same request.
+#[derive(Clone, Copy)]
+pub(super) struct Table {
+    /// A seed enables one in so many lines.
+    pub rarity: u64,
+    pub lines: &'static str,
+}
+
+const fn table(rarity: u64, lines: &'static str) -> Table {
+    Table { rarity, lines }
+}
 
 /// Settings of any stream that an update can change.
-pub(super) const STREAM: &str = r#"
-    "max_msgs": [5, 40, -1]
+pub(super) const STREAM: Table = table(
+    6,
+    r#"
+    "max_msgs": [5, 40, 200, -1]
     "max_bytes": [20000, 120000, 120000]
     "max_msgs_per_subject": [1, 3, -1]
-    "max_age": [2SEC, 20SEC, 0], "duplicate_window": [1SEC]
+    "max_age": [2SEC, 20SEC, 600SEC, 0], "duplicate_window": [1SEC]
     "discard": ["new"], "max_msgs": [10, 60]
     "discard": ["new"], "discard_new_per_subject": [true], "max_msgs_per_subject": [4]
-    "retention": ["interest", "limits"]
     "max_msg_size": [1000, -1]
-    "max_consumers": [2, -1]
+    "max_consumers": [1, 2, -1]
     "duplicate_window": [1SEC, 2SEC]
     "compression": ["s2", "none"]
-    "allow_direct": [true, true, false]
+    "allow_direct": [true, false]
     "consumer_limits": [{"max_ack_pending": 500}]
     "metadata": [{"sync_interval": "2s"}, {"sync_interval": "always"}]
     "metadata": [{"read_consistency": "strong"}]
     "description": ["text"]
-"#;
+"#,
+);
 
-/// Settings that a stream keeps for life.
-pub(super) const NEW_STREAM: &str = r#"
-    "retention": ["workqueue"]
-    "retention": ["interest"]
-    "storage": ["memory"]
-"#;
+/// Limits that a stream in use is likely to exceed.
+pub(super) const LOW_LIMIT: Table = table(
+    2,
+    r#"
+    "max_msgs": [3]
+    "max_msgs_per_subject": [1]
+    "max_consumers": [1]
+"#,
+);
 
 /// Settings that only a stream with subjects can have.
-pub(super) const NEW_ORIGIN: &str = r#"
+pub(super) const NEW_ORIGIN: Table = table(
+    2,
+    r#"
     "allow_rollup_hdrs": [true]
     "allow_msg_ttl": [true]
     "allow_atomic": [true]
+    "allow_direct": [true]
     "allow_msg_schedules": [true]
-"#;
+"#,
+);
 
 /// Settings that few streams get, because each setting disables other features or checks.
-pub(super) const RARE_ORIGIN: &str = r#"
+pub(super) const RARE_ORIGIN: Table = table(
+    12,
+    r#"
     "allow_msg_ttl": [true], "subject_delete_marker_ttl": [1SEC]
     "first_seq": [20]
     "persist_mode": ["async"], "num_replicas": [1], "storage": ["file"], "allow_atomic": [false]
     "republish": [{"src": ">", "dest": "republished.>"}, {"src": ">", "dest": "republished.>", "headers_only": true}]
     "deny_delete": [true]
     "deny_purge": [true], "allow_rollup_hdrs": [false], "allow_msg_schedules": [false]
-"#;
+"#,
+);
 
-/// Settings of a consumer that an update can change. `$` stands for the first token of a subject.
-pub(super) const CONSUMER: &str = r#"
-    "filter_subject": ["$.x", "$.y", ""], "filter_subjects": [null]
+/// The filters of a consumer, which an update can change.
+pub(super) const FILTER: Table = table(
+    2,
+    r#"
+    "filter_subject": ["$.x", "$.y"], "filter_subjects": [null]
+    "filter_subject": ["$.x", "$.y", "$.*", ""], "filter_subjects": [null]
     "filter_subjects": [["$.x", "$.y"], ["$.y", "$.z"]], "filter_subject": [""]
+"#,
+);
+
+/// Other settings of a consumer that an update can change.
+pub(super) const CONSUMER: Table = table(
+    4,
+    r#"
     "max_ack_pending": [1, 5, 100]
-    "max_deliver": [1, 3, -1]
+    "max_deliver": [1, 2, 2, 3, -1]
+    "max_deliver": [2]
     "backoff": [[1SEC, 2SEC]]
     "ack_wait": [1SEC, 5SEC]
     "metadata": [{"max_ack_pending_per_subject": "1"}, {"max_ack_pending_per_subject": "2", "max_held_messages": "5"}]
     "sample_freq": ["100%"]
     "description": ["text"]
-"#;
+"#,
+);
 
 /// Settings that a consumer keeps for life.
-pub(super) const NEW_CONSUMER: &str = r#"
+pub(super) const NEW_CONSUMER: Table = table(
+    7,
+    r#"
+    "ack_policy": ["all"]
     "ack_policy": ["all", "none"]
     "deliver_policy": ["new", "last"]
     "deliver_policy": ["last_per_subject"], "filter_subject": ["$.*"], "filter_subjects": [null]
@@ -70,19 +109,27 @@ pub(super) const NEW_CONSUMER: &str = r#"
     "deliver_policy": ["by_start_time"], "opt_start_time": ["2001-01-01T00:00:00Z"]
     "mem_storage": [true]
     "num_replicas": [1]
-    "durable_name": [""], "inactive_threshold": [5SEC, 600SEC]
-"#;
+    "durable_name": [""], "inactive_threshold": [5SEC, 3600SEC]
+    "durable_name": [""], "inactive_threshold": [5SEC, 3600SEC, 3600SEC], "mem_storage": [true]
+    "durable_name": [""], "inactive_threshold": [3600SEC], "mem_storage": [true, true, false]
+"#,
+);
 
 /// How a consumer delivers. A consumer has one of these settings at most.
-pub(super) const DELIVERY: &str = r#"
+pub(super) const DELIVERY: Table = table(
+    8,
+    r#"
     "deliver_subject": ["push"]
     "deliver_subject": ["push"], "flow_control": [true], "idle_heartbeat": [1SEC]
     "priority_groups": [["g"]], "priority_policy": ["overflow", "prioritized"]
     "priority_groups": [["g"]], "priority_policy": ["pinned_client"], "priority_timeout": [5SEC]
     "max_waiting": [8], "max_batch": [100], "max_expires": [60SEC]
-"#;
+"#,
+);
 
-pub(super) const HEADERS: &str = r#"
+pub(super) const HEADERS: Table = table(
+    4,
+    r#"
     "Nats-Msg-Id": ["a", "b"]
     "Nats-Expected-Stream": ["A", "B"]
     "Nats-Expected-Last-Sequence": ["last"]
@@ -91,19 +138,28 @@ pub(super) const HEADERS: &str = r#"
     "Nats-Rollup": ["sub", "sub", "all"]
     "Nats-TTL": ["1s", "10s", "never"]
     "Nats-Required-Api-Level": ["1"]
-"#;
+    "Trace": ["text"]
+"#,
+);
 
-pub(super) const PURGE: &str = r#"
+pub(super) const PURGE: Table = table(
+    2,
+    r#"
     "filter": ["$.x", "$.y"]
-    "filter": ["", "$.x"], "seq": [3, 10, 30]
+    "filter": ["", "$.x", "$.y"]
+    "filter": ["", "$.x"], "seq": [3, 10, 30, "$.x"]
     "filter": ["", "$.x"], "keep": [1, 5]
-"#;
+"#,
+);
 
-pub(super) const BACKUP: &str = r#"
+pub(super) const BACKUP: Table = table(
+    4,
+    r#"
     "no_consumers": [true]
     "jsck": [true]
     "chunk_size": [4096], "window_size": [16384]
-"#;
+"#,
+);
 
 /// Calls that only read. `$` stands for a stream, and `%` for a consumer with its stream.
 pub(super) const READS: [(&str, &str); 8] = [

@@ -1,11 +1,15 @@
 //! What the ledger knows about consumers, deliveries and acknowledgements.
 
 use super::rules::{Configs, ConsumerRules};
-use super::{Ledger, MessageId, NEXT_CHECK, Outcome, is_majority_lost};
+use super::{Ledger, MessageId, NEXT_CHECK, Outcome, is_majority_lost, verify_header_block};
 use crate::Time;
 use crate::violation::{Checked, require};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Without a fault, no delivery is under way for this long.
+const MAX_TRANSIT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Consumer {
@@ -16,10 +20,16 @@ pub(super) struct Consumer {
     pub is_new: bool,
     /// A reset may have skipped the messages before this sequence.
     pub skipped_below: u64,
+    /// A reset was requested at some time in the run.
+    pub was_reset: bool,
     /// The consumer may have forgotten the acknowledgements that were sent up to this time.
     pub doubted_until: Option<Time>,
     /// The servers that may have lost their replica since the last check.
     pub losers: BTreeSet<usize>,
+    /// When a standalone server first stopped since the last check, if the consumer is in memory.
+    pub ended_with_process: Option<Time>,
+    /// The requests that may have created or updated the consumer, in the whole run.
+    pub requests: usize,
     pub deliveries: BTreeMap<MessageId, Delivery>,
 }
 
@@ -29,6 +39,8 @@ pub(super) struct Delivery {
     /// When the worker last acknowledged or terminated the message.
     pub finished: Option<Time>,
     pub confirmed: Option<Confirmation>,
+    /// The sequence and time of the delivery that has reached `max_deliver`.
+    pub exhausted: Option<(u64, Time)>,
 }
 
 #[derive(Clone, Copy)]
@@ -54,6 +66,11 @@ impl Consumer {
     /// Whether the consumer must remember an acknowledgement that was sent at this time.
     pub(super) fn remembers(&self, sent: Time) -> bool {
         Some(sent) > self.doubted_until
+    }
+
+    /// Whether the filters have matched a subject at some time since the last check.
+    pub(super) fn may_take(&self, subject: &str) -> bool {
+        self.configs.ever(|rules| rules.matches(subject))
     }
 
     /// Whether the consumer exists for certain.
@@ -96,6 +113,7 @@ impl Ledger {
         if rules.is_ephemeral {
             consumer.configs.may_vanish = true;
         }
+        consumer.requests += 1;
         consumer.configs.request(Some(rules));
     }
 
@@ -120,13 +138,19 @@ impl Ledger {
     }
 
     pub(crate) fn answer_consumer_deletion(&mut self, asset: &str, outcome: Outcome) {
-        self.consumer(asset).configs.answer(outcome);
+        let is_standalone = self.is_standalone;
+        let configs = &mut self.consumer(asset).configs;
+        // A standalone server does not sync the deletion of a consumer that expires by itself.
+        if !is_standalone || outcome == Outcome::Refused || !configs.ever(|it| it.is_ephemeral) {
+            configs.answer(outcome);
+        }
     }
 
     /// Records a reset to a sequence, or to the ack floor if `sequence` is 0.
     pub(crate) fn reset_consumer(&mut self, asset: &str, sequence: u64) {
         let consumer = self.consumer(asset);
         consumer.doubt(NEXT_CHECK);
+        consumer.was_reset = true;
         consumer.skipped_below = consumer.skipped_below.max(sequence);
     }
 
@@ -143,11 +167,16 @@ impl Ledger {
         let subject = &message.subject;
         let Some(id) = self.identify(stream, subject, &message.payload)? else { return Ok(None) };
         self.stored(stream, id, sequence, now)?;
+        verify_header_block(stream, &self.messages[id], message)?;
 
+        let sent_after = if self.is_disturbed {
+            subscribed
+        } else {
+            subscribed.max(now.saturating_sub(MAX_TRANSIT))
+        };
         let consumer = self.consumer(asset);
-        let is_wanted = consumer.configs.ever(|rules| rules.matches(subject));
         require!(
-            is_wanted,
+            consumer.may_take(subject),
             WrongDelivery,
             stream,
             "{asset} has delivered {subject}, which no filter matches"
@@ -160,10 +189,13 @@ impl Ledger {
             "{asset} has delivered sequence {sequence} {count} times"
         );
 
-        // Only a delivery to a later subscription was certainly sent after the confirmation.
-        if let Some(confirmed) = consumer.deliveries.entry(id).or_default().confirmed {
+        let delivery = consumer.deliveries.entry(id).or_default();
+        if consumer.configs.always(|rules| count == rules.max_deliver) {
+            delivery.exhausted = Some((sequence, now));
+        }
+        if let Some(confirmed) = delivery.confirmed {
             let is_undone = confirmed.sequence == sequence
-                && confirmed.received < subscribed
+                && confirmed.received < sent_after
                 && consumer.remembers(confirmed.sent);
             require!(
                 !is_undone,

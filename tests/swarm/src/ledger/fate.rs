@@ -8,11 +8,11 @@ use super::consumers::Consumer;
 use super::rules::{Origin, Retention, StreamRules, matches};
 use super::{Entry, Ledger, MessageId, Outcome, Published, Stream, Survey, SurveyedStream};
 use crate::Time;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A bound on the subject, headers and framing of a stored message.
-const OVERHEAD_BYTES: u64 = 600;
+pub(crate) const OVERHEAD_BYTES: u64 = 600;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
@@ -70,6 +70,10 @@ pub(super) struct Judge<'a> {
     evictions: BTreeMap<&'a str, BTreeMap<u64, Removed>>,
     /// A bound on the size of any message.
     largest_bytes: u64,
+    /// The streams that may be refusing messages now.
+    refusing: Vec<&'a str>,
+    /// How many messages have each `Nats-Msg-Id`.
+    uses_of_ids: BTreeMap<&'a str, usize>,
 }
 
 impl<'a> Judge<'a> {
@@ -81,11 +85,29 @@ impl<'a> Judge<'a> {
     ) -> Judge<'a> {
         let largest = ledger.messages.iter().map(|it| it.payload_bytes as u64).max().unwrap_or(0);
         let largest_bytes = largest + OVERHEAD_BYTES;
-        let mut judge =
-            Judge { ledger, survey, now, present, evictions: BTreeMap::new(), largest_bytes };
+        let mut judge = Judge {
+            ledger,
+            survey,
+            now,
+            present,
+            evictions: BTreeMap::new(),
+            largest_bytes,
+            refusing: Vec::new(),
+            uses_of_ids: BTreeMap::new(),
+        };
         for (name, surveyed) in &survey.streams {
-            let evictions = judge.evictions_of(&ledger.streams[name], surveyed);
+            let evictions = judge.evictions_of(name, surveyed);
             judge.evictions.insert(name, evictions);
+            if may_be_refusing(surveyed, largest_bytes) {
+                judge.refusing.push(name);
+            }
+        }
+        for (id, message) in ledger.messages.iter().enumerate() {
+            if let Some(message_id) = message.header("Nats-Msg-Id")
+                && ledger.streams[message.stream()].entries.get(&id) != Some(&Entry::Refused)
+            {
+                *judge.uses_of_ids.entry(message_id).or_default() += 1;
+            }
         }
         judge
     }
@@ -124,16 +146,53 @@ impl<'a> Judge<'a> {
             && !may_lose_deliveries
     }
 
-    /// Whether a mirror or source must be able to read an origin.
-    pub(super) fn is_linked(&self, copy: &str, origin: &str) -> bool {
+    /// Whether a stream has certainly never had a message.
+    pub(super) fn never_had(&self, name: &str, id: MessageId) -> bool {
+        matches!(self.arrival(name, id), Arrival::Never(_))
+    }
+
+    /// Whether a stream may be refusing messages now.
+    pub(super) fn may_be_refusing(&self, name: &str) -> bool {
+        self.refusing.contains(&name)
+    }
+
+    /// Why a mirror or source need not be able to read an origin now.
+    pub(super) fn obstacle(&self, copy: &str, origin: &str) -> Option<&'static str> {
         let (stream, source) = (&self.ledger.streams[copy], &self.ledger.streams[origin]);
-        let has_rewound = self.ledger.with_origins(origin).iter().any(|it| it.lifetime.has_rewound);
         // A work queue gives a message to one consumer only.
         let has_rival = source.configs.ever(|rules| rules.limits.retention == Retention::WorkQueue)
             && (!source.consumers.is_empty() || source.lifetime.readers.len() > 1);
-        let may_stop =
-            stream.configs.ever(|rules| rules.may_refuse || (has_rewound && rules.is_mirror));
-        self.survey.streams.contains_key(origin) && !has_rival && !may_stop
+        if !self.survey.streams.contains_key(origin) || !self.survey.streams.contains_key(copy) {
+            Some("the copy or its origin is gone")
+        } else if has_rival {
+            Some("a worker may have taken the job from the copy")
+        } else if self.may_be_refusing(copy) {
+            Some("the copy may be full")
+        } else if self.ledger.has_rewound(origin) && stream.configs.ever(|rules| rules.is_mirror) {
+            Some("the mirror may have stopped")
+        } else {
+            None
+        }
+    }
+
+    /// The sequence and time that a mirror must give a message: those of the mirror's origin.
+    fn mirrored(&self, name: &str, id: MessageId) -> Option<Stay> {
+        let stream = &self.ledger.streams[name];
+        let origin = stream.lifetime.origins.first()?;
+        if !stream.configs.always(|rules| rules.is_mirror) || self.ledger.has_rewound(origin) {
+            return None;
+        }
+        let since = self.ledger.messages[id].sent;
+        match self.ledger.streams[origin].entries.get(&id) {
+            Some(&Entry::Stored { sequence, until, .. }) => {
+                Some(Stay { sequence: Some(sequence), since, until })
+            }
+            _ => Some(Stay {
+                sequence: Some(self.sequence_in(origin, id)?),
+                since,
+                until: Time::MAX,
+            }),
+        }
     }
 
     fn sequence_in(&self, name: &str, id: MessageId) -> Option<u64> {
@@ -143,6 +202,7 @@ impl<'a> Judge<'a> {
     fn arrival(&self, name: &str, id: MessageId) -> Arrival {
         let (stream, message) = (&self.ledger.streams[name], &self.ledger.messages[id]);
         let is_copy = name != message.stream();
+        let unplaced = Stay { sequence: None, since: message.sent, until: Time::MAX };
         let stay = match stream.entries.get(&id) {
             Some(Entry::Refused) => return Arrival::Never("its publisher was refused"),
             Some(Entry::Absent) if is_copy || !stream.doubts.is_empty() => {
@@ -152,21 +212,35 @@ impl<'a> Judge<'a> {
             Some(Entry::Stored { sequence, since, until }) => {
                 Stay { sequence: Some(*sequence), since: *since, until: *until }
             }
-            Some(Entry::Unanswered) if !self.will_fire(message) => {
+            Some(Entry::Unanswered) if message.schedule.is_some() && !self.will_fire(message) => {
+                return match message.schedule.map(|schedule| self.arrival(name, schedule)) {
+                    Some(Arrival::Never("its publisher was refused")) => {
+                        Arrival::Never("its schedule was refused")
+                    }
+                    _ => Arrival::Maybe("its schedule need not fire"),
+                };
+            }
+            Some(Entry::Unanswered) if message.schedule.is_none() => {
                 return Arrival::Maybe("its publisher has had no reply");
             }
             None if !self.may_be_copied(stream, id) => {
                 return Arrival::Never("no origin offers it");
             }
-            None if !self.will_be_copied(name, id) => {
-                return Arrival::Maybe("it need not be copied");
+            None => {
+                let stay = self.mirrored(name, id).unwrap_or(unplaced);
+                match self.will_be_copied(name, id) {
+                    Ok(()) => stay,
+                    // Whether or not the mirror has had the message, its own limits remove it.
+                    Err(_) if matches!(self.beyond_limits(name, id, stay), Removed::Yes(_)) => stay,
+                    Err(reason) => return Arrival::Maybe(reason),
+                }
             }
-            Some(Entry::Unanswered) | None => {
-                Stay { sequence: None, since: message.sent, until: Time::MAX }
-            }
+            Some(Entry::Unanswered) => unplaced,
         };
         if !is_copy && stream.deleted.is_some_and(|sent| stay.until < sent) {
             Arrival::Never("its stream was deleted")
+        } else if !is_copy && stream.undone.start < message.sent && stay.until < stream.undone.end {
+            Arrival::Never("it is later than the restored backup")
         } else if stream.is_doubted(stay.since) {
             Arrival::Maybe("its stream may have lost it")
         } else {
@@ -181,7 +255,8 @@ impl<'a> Judge<'a> {
         let Arrival::Certain(stay) = self.arrival(name, schedule) else { return false };
         stream
             .configs
-            .always(|rules| rules.limits.retention == Retention::Limits && !rules.may_refuse)
+            .always(|rules| rules.limits.retention == Retention::Limits && !rules.may_refuse())
+            && !self.ledger.may_be_cancelled(schedule)
             && self.removed_from_outside(name, schedule, stay) == Removed::No
     }
 
@@ -198,61 +273,109 @@ impl<'a> Judge<'a> {
         stream.configs.ever(|rules| rules.limits.origins.iter().any(offers))
     }
 
-    fn will_be_copied(&self, name: &str, id: MessageId) -> bool {
+    /// Fails with the reason if a copy need not get a message that an origin offers.
+    fn will_be_copied(&self, name: &str, id: MessageId) -> Result<(), &'static str> {
         let (stream, message) = (&self.ledger.streams[name], &self.ledger.messages[id]);
-        // What a copy does with these headers depends on its own settings and on timing.
-        let has_instructions = message.schedule.is_some()
-            || ["Nats-Rollup", "Nats-TTL", "Nats-Schedule", "Nats-Msg-Id"]
-                .iter()
-                .any(|it| message.header(it).is_some());
-        let Some(rules) = stream.configs.confirmed.as_ref() else { return false };
-        if has_instructions || !stream.configs.unconfirmed.is_empty() {
-            return false;
+        let unsure = "the copy's origins are uncertain";
+        let rules = stream.configs.confirmed.as_ref().ok_or(unsure)?;
+        let offers = |origin: &&Origin| {
+            matches(&origin.filter, &message.subject)
+                && self.ledger.descends_from(&origin.name, message.stream())
+        };
+        let origin = rules.limits.origins.iter().find(offers).ok_or(unsure)?;
+        if !stream.configs.allows_only(|it| it.limits.origins.contains(origin)) {
+            return Err(unsure);
         }
 
-        rules.limits.origins.iter().any(|Origin { name: origin, filter }| {
-            let source = &self.ledger.streams[origin];
-            if !matches(filter, &message.subject)
-                || !self.is_linked(name, origin)
-                || source.is_doubted(message.sent)
-            {
-                return false;
-            }
-            // An interest stream drops the messages from before the copy has its consumer there.
-            let waits_for_copy =
-                source.configs.always(|it| it.limits.retention != Retention::Interest)
-                    || (source.configs.always(|it| it.limits.retention == Retention::Interest)
-                        && stream.linked_origins.contains(origin)
-                        && source.doubts.is_empty());
-            let is_kept = match self.arrival(origin, id) {
-                Arrival::Certain(stay) => {
-                    waits_for_copy && self.removed(origin, id, stay) == Removed::No
-                }
-                _ => false,
-            };
-            is_kept || self.sequence_in(origin, id).is_some()
+        let uses_of_id = message.header("Nats-Msg-Id").and_then(|it| self.uses_of_ids.get(it));
+        if !rules.is_mirror && uses_of_id > Some(&1) {
+            return Err("the copy may take it for a duplicate");
+        }
+        if let Some(obstacle) = self.obstacle(name, &origin.name) {
+            return Err(obstacle);
+        }
+        if self.ledger.streams[&origin.name].is_doubted(message.sent) {
+            return Err("its origin may have lost it");
+        }
+        if self.sequence_in(&origin.name, id).is_some() {
+            return Ok(());
+        }
+
+        let Arrival::Certain(stay) = self.arrival(&origin.name, id) else {
+            return Err("its origin may never have had it");
+        };
+        if self.removed(&origin.name, id, stay) != Removed::No {
+            return Err("its origin may have removed it before the copy");
+        }
+        if !self.waits_for_copy(&origin.name, name) {
+            return Err("its origin may not have known the copy");
+        }
+        Ok(())
+    }
+
+    /// Whether the retention policy of an origin keeps each message until a copy has the message.
+    fn waits_for_copy(&self, origin: &str, copy: &str) -> bool {
+        let source = &self.ledger.streams[origin];
+        let is_interest = |rules: &StreamRules| rules.limits.retention == Retention::Interest;
+        if !source.configs.ever(is_interest) {
+            return true;
+        }
+
+        // After a change of retention, only an unreplicated stream in files remembers the copy.
+        let has_files = source.configs.always(|it| it.replicas == 1 && !it.is_in_memory)
+            && !source.lifetime.events.contains("full disk");
+        let survives_change = !source.may_have_dropped_copies
+            && (!self.ledger.is_disturbed || (has_files && !self.ledger.has_moved));
+        // An interest stream drops the messages from before the copy has its consumer there.
+        self.ledger.streams[copy].linked_origins.contains(origin)
+            && source.doubts.is_empty()
+            && (source.configs.always(is_interest) || survives_change)
+    }
+
+    /// Whether no copy needs a message of its origin any more, or will once it has caught up.
+    fn is_released_by_copies(&self, name: &str, id: MessageId) -> bool {
+        let lifetime = &self.ledger.streams[name].lifetime;
+        lifetime.readers.iter().all(|copy| {
+            // A former incarnation or configuration may have left its consumer behind.
+            let is_plain = !lifetime.has_changed_retention && !self.ledger.has_rewound(copy);
+            is_plain
+                && (self.sequence_in(copy, id).is_some() || self.obstacle(copy, name).is_none())
+        })
+    }
+
+    /// Whether a copy is configured to take a message from this origin.
+    fn is_offered(&self, origin: &str, message: &Published) -> bool {
+        let is_match = |it: &Origin| it.name == origin && matches(&it.filter, &message.subject);
+        self.ledger.streams[origin].lifetime.readers.iter().any(|copy| {
+            let configs = &self.ledger.streams[copy].configs;
+            configs.is_certain()
+                && configs
+                    .confirmed
+                    .as_ref()
+                    .is_some_and(|it| it.limits.origins.iter().any(is_match))
         })
     }
 
     /// Whether anything but the retention policy has removed a message.
     fn removed(&self, name: &str, id: MessageId, stay: Stay) -> Removed {
-        let is_schedule = self.ledger.messages[id].header("Nats-Schedule").is_some();
+        let message = &self.ledger.messages[id];
+        let is_schedule = name == message.stream() && message.is_schedule();
         let by_firing = if is_schedule { Removed::Maybe } else { Removed::No };
         self.removed_from_outside(name, id, stay).max(by_firing)
     }
 
     fn removed_from_outside(&self, name: &str, id: MessageId, stay: Stay) -> Removed {
-        self.removed_by_request(name, id, stay)
-            .max(self.expired(name, id, stay))
-            .max(self.evicted(name, stay))
+        self.removed_by_request(name, id, stay).max(self.beyond_limits(name, id, stay))
+    }
+
+    fn beyond_limits(&self, name: &str, id: MessageId, stay: Stay) -> Removed {
+        self.expired(name, id, stay).max(self.evicted(name, stay))
     }
 
     fn removed_by_request(&self, name: &str, id: MessageId, stay: Stay) -> Removed {
         let (stream, message) = (&self.ledger.streams[name], &self.ledger.messages[id]);
         let mut removed = Removed::No;
-        if name != message.stream()
-            && self.ledger.with_origins(name).iter().any(|it| it.lifetime.has_rollups)
-        {
+        if name != message.stream() && stream.configs.ever(|rules| rules.allows_rollups) {
             removed = Removed::Maybe;
         }
 
@@ -260,8 +383,8 @@ impl<'a> Judge<'a> {
             let is_unbounded = removal.sequences == (0..u64::MAX);
             let is_in_range = stay.sequence.map(|sequence| removal.sequences.contains(&sequence));
             // A purge up to a sequence makes a mirror skip the messages that have yet to arrive.
-            let is_over =
-                removal.settled < stay.since && (is_unbounded || name == message.stream());
+            let is_over = removal.settled < stay.since
+                && (is_unbounded || !stream.configs.ever(|rules| rules.is_mirror));
             let is_possible = removal.outcome != Outcome::Refused
                 && !is_over
                 && is_in_range != Some(false)
@@ -320,13 +443,19 @@ impl<'a> Judge<'a> {
 
     /// Goes through a stream from its end. A limit may have removed a message if all later
     /// sequences together exceed the limit, and must have if the later messages that are present do.
-    fn evictions_of(&self, stream: &Stream, surveyed: &SurveyedStream) -> BTreeMap<u64, Removed> {
+    fn evictions_of(&self, name: &str, surveyed: &SurveyedStream) -> BTreeMap<u64, Removed> {
+        let stream = &self.ledger.streams[name];
         let mut known = BTreeMap::new();
-        for (id, entry) in &stream.entries {
-            if let Entry::Stored { sequence, since, .. } = entry
-                && !stream.is_doubted(*since)
+        for (id, message) in self.ledger.messages.iter().enumerate() {
+            let (sequence, since) = match stream.entries.get(&id) {
+                Some(Entry::Stored { sequence, since, .. }) => (Some(*sequence), *since),
+                Some(_) => continue,
+                None => (self.mirrored(name, id).and_then(|stay| stay.sequence), message.sent),
+            };
+            if let Some(sequence) = sequence
+                && !stream.is_doubted(since)
             {
-                known.insert(*sequence, &self.ledger.messages[*id]);
+                known.insert(sequence, message);
             }
         }
 
@@ -369,55 +498,107 @@ impl<'a> Judge<'a> {
         }
 
         let consumers = stream.consumers.iter();
-        let readers: Vec<_> = consumers
-            .filter(|(_, it)| it.configs.ever(|rules| rules.matches(&message.subject)))
-            .collect();
+        let readers: Vec<_> = consumers.filter(|(_, it)| it.may_take(&message.subject)).collect();
         let has_copies = !stream.lifetime.readers.is_empty();
         let may_have_finished = |consumer: &Consumer| {
-            !consumer.configs.always(|rules| rules.is_reliable)
-                || consumer.skipped_below > 1
+            // A reset to the ack floor passes the messages that have reached `max_deliver`.
+            let may_skip = consumer.skipped_below > 1
+                || (consumer.was_reset && !consumer.configs.always(|rules| rules.is_reliable));
+            !consumer.configs.always(|rules| rules.is_explicit)
+                || may_skip
                 || consumer.deliveries.get(&id).is_some_and(|it| it.finished.is_some())
         };
-        // A consumer that has nothing pending has also processed the unconfirmed acknowledgements.
-        let has_finished = |(name, consumer): &(&String, &Consumer)| {
+        let has_finished = |(consumer_name, consumer): &(&String, &Consumer)| {
             let Some(delivery) = consumer.deliveries.get(&id) else { return false };
-            let is_drained = self.survey.is_drained && self.has_consumer(message.stream(), name);
-            let sent =
-                if is_drained { delivery.finished } else { delivery.confirmed.map(|it| it.sent) };
+            if consumer
+                .configs
+                .always(|rules| rules.needs_no_acks && rules.matches(&message.subject))
+            {
+                return !self.ledger.is_disturbed && consumer.doubted_until.is_none();
+            }
+            // A consumer that has nothing pending has processed the unconfirmed acknowledgements.
+            let is_drained = self.survey.is_drained
+                && self.has_consumer(name, consumer_name)
+                && consumer.configs.always(|rules| rules.is_reliable);
+            let sent = if is_drained || (!self.ledger.is_disturbed && consumer.is_certain()) {
+                delivery.finished
+            } else {
+                delivery.confirmed.map(|it| it.sent)
+            };
             sent.is_some_and(|sent| consumer.remembers(sent) && sent > stay.since)
                 && consumer
                     .configs
-                    .always(|rules| rules.is_reliable && rules.matches(&message.subject))
+                    .always(|rules| rules.is_explicit && rules.matches(&message.subject))
         };
-        let is_simple = !has_copies && !stream.was_restored && name == message.stream();
+        // A copy may store a message a second time.
+        let is_simple = !stream.was_restored
+            && (name == message.stream() || !self.ledger.has_rewound(name))
+            && self.is_released_by_copies(name, id);
 
         if always(Retention::WorkQueue) {
             let is_possible = has_copies || readers.iter().any(|(_, it)| may_have_finished(it));
-            return Removed::by(
-                "it was acknowledged",
-                is_possible,
-                is_simple && readers.iter().any(has_finished),
-            );
+            let is_taken = if has_copies {
+                stream.consumers.is_empty() && self.is_offered(name, message)
+            } else {
+                readers.iter().any(has_finished)
+            };
+            return Removed::by("it was acknowledged", is_possible, is_simple && is_taken);
         }
+
+        // A start removes nothing that a consumer in memory has needed. Another consumer may.
+        let is_awaited = |consumer: &Consumer| {
+            consumer.ended_with_process.is_some_and(|end| stay.until < end)
+                && consumer.requests == 1
+                && consumer.configs.always(|rules| !rules.may_expire)
+                && stream.consumers.len() == 1
+                && stream.configs.seen.len() == 1
+                && !has_copies
+        };
         let is_held = readers.iter().any(|(consumer_name, consumer)| {
-            self.has_consumer(name, consumer_name)
+            (self.has_consumer(name, consumer_name) || is_awaited(consumer))
                 && is_older(consumer, message)
                 && selects(consumer, message, stay.sequence)
                 && !may_have_finished(consumer)
         });
         let is_possible =
             !is_held || stream.configs.ever(|it| it.limits.retention == Retention::WorkQueue);
+        // A consumer that was deleted needs nothing.
+        let is_done = |reader: &(&String, &Consumer)| {
+            has_finished(reader)
+                || (!self.ledger.is_disturbed
+                    && stream.doubts.is_empty()
+                    && reader.1.configs.is_certain()
+                    && reader.1.configs.confirmed.is_none())
+        };
+        let is_interest_now =
+            stream.configs.allows_only(|it| it.limits.retention == Retention::Interest);
         // A restored stream without consumers keeps its messages, also beyond a check.
-        let is_unwanted = always(Retention::Interest)
+        let is_unwanted = (always(Retention::Interest)
+            || (is_interest_now && !self.ledger.is_disturbed))
             && is_simple
             && id >= self.ledger.first_unchecked
-            && readers.iter().all(has_finished);
+            && readers.iter().all(is_done);
         Removed::by("no consumer needs it", is_possible, is_unwanted)
     }
 
     fn has_consumer(&self, stream: &str, consumer: &str) -> bool {
         self.survey.streams.get(stream).is_some_and(|it| it.consumers.contains_key(consumer))
     }
+}
+
+/// Whether a stream may have no room for a message of this size.
+fn may_be_refusing(stream: &SurveyedStream, bytes: u64) -> bool {
+    let rules = &stream.rules;
+    let mut totals = Totals::default();
+    for message in stream.content.messages.values() {
+        totals.add(&message.subject, message.payload.len() as u64 + OVERHEAD_BYTES);
+    }
+    let has_full_subject = rules.discards_new_per_subject
+        && totals.subjects.values().any(|count| *count >= rules.limits.messages_per_subject);
+    let is_full = totals.messages >= rules.limits.messages
+        || totals.bytes + bytes > rules.limits.bytes
+        || has_full_subject;
+    bytes > rules.max_message_bytes || (rules.discards_new && is_full)
 }
 
 /// Whether a consumer was confirmed before a message was sent.
@@ -485,10 +666,12 @@ impl<'a> Totals<'a> {
 }
 
 impl Ledger {
-    /// The messages that a stream had from `since` until `now` without a break, with their sequences.
+    /// The matching messages that a stream had from `since` until `now` without a break, with their
+    /// sequences.
     pub(super) fn certainly_stored(
         &self,
         name: &str,
+        is_wanted: impl Fn(&Published, u64) -> bool,
         since: Time,
         now: Time,
     ) -> BTreeMap<MessageId, u64> {
@@ -498,6 +681,7 @@ impl Ledger {
         for (id, entry) in self.streams.get(name).into_iter().flat_map(|stream| &stream.entries) {
             if let Entry::Stored { sequence, until, .. } = entry
                 && *until <= since
+                && is_wanted(&self.messages[*id], *sequence)
                 && judge.fate(name, *id) == Fate::MustStay
             {
                 stored.insert(*id, *sequence);
@@ -506,10 +690,7 @@ impl Ledger {
         stored
     }
 
-    /// The streams that may have a message: its own stream and the copies of that stream.
-    pub(super) fn streams_of(&self, message: &Published) -> BTreeSet<&str> {
-        let own = &self.streams[message.stream()];
-        let has_own = |name: &&str| self.with_origins(name).iter().any(|it| std::ptr::eq(*it, own));
-        self.streams.keys().map(String::as_str).filter(has_own).collect()
+    pub(super) fn may_be_cancelled(&self, schedule: MessageId) -> bool {
+        self.cancellations.get(&schedule).is_some_and(|ids| !ids.is_empty())
     }
 }

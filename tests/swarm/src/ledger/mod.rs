@@ -19,6 +19,7 @@ pub(crate) mod rules;
 mod tests;
 mod verify;
 
+pub(crate) use fate::OVERHEAD_BYTES;
 pub(crate) use verify::{Certainty, Survey, SurveyedStream};
 
 use crate::violation::{Checked, require};
@@ -76,6 +77,8 @@ pub(crate) struct Published {
     pub batch: Range<MessageId>,
     /// The schedule that produces this message.
     pub schedule: Option<MessageId>,
+    /// The schedule whose subject this message has.
+    pub cancels: Option<MessageId>,
 }
 
 impl Published {
@@ -86,6 +89,10 @@ impl Published {
 
     fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(String::as_str)
+    }
+
+    fn is_schedule(&self) -> bool {
+        self.header("Nats-Schedule").is_some()
     }
 
     fn time_to_live(&self) -> Option<Duration> {
@@ -130,6 +137,8 @@ struct Backup {
     /// The sequence of each message.
     messages: BTreeMap<MessageId, u64>,
     consumers: Vec<String>,
+    /// When the backup was complete.
+    ended: Time,
 }
 
 #[derive(Default)]
@@ -142,13 +151,17 @@ struct Stream {
     doubts: Vec<Time>,
     /// When a deletion was sent that was then confirmed, and that no restore has followed.
     deleted: Option<Time>,
+    /// The messages that were sent and stored in this time are later than the restored backup.
+    undone: Range<Time>,
     /// The servers that may have lost their replica since the last check.
     losers: BTreeSet<usize>,
     /// The stream may have had a single replica, whatever its configuration says.
     was_restored: bool,
     consumers: BTreeMap<String, Consumer>,
-    /// The origins that the stream had at the last check.
+    /// The origins that the stream was connected to at the last check.
     linked_origins: BTreeSet<String>,
+    /// The retention has changed while a copy may have been without its consumer here.
+    may_have_dropped_copies: bool,
     lifetime: Lifetime,
 }
 
@@ -157,8 +170,11 @@ struct Stream {
 struct Lifetime {
     /// The stream may have used a sequence twice.
     has_rewound: bool,
-    /// The stream has had a message that removes others.
-    has_rollups: bool,
+    has_changed_retention: bool,
+    has_been_in_memory: bool,
+    has_been_full_mirror: bool,
+    /// The configurations that the operator's copy of the directory may have.
+    copied_configs: Vec<StreamRules>,
     /// The stream has been a work queue, whose limits and times to live discard jobs.
     may_discard_jobs: bool,
     shortest_duplicate_window: Option<Duration>,
@@ -205,6 +221,10 @@ pub(crate) struct Ledger {
     /// Since the last check, there was a fault, or a leader or worker has changed. A delivery may
     /// then be lost.
     is_disturbed: bool,
+    /// Since the last check, the operator has changed a leader, a peer or a worker.
+    has_moved: bool,
+    /// For each schedule, the messages that may have cancelled the schedule.
+    cancellations: BTreeMap<MessageId, Vec<MessageId>>,
     /// Until this time, a server may still act on an assignment that was replaced.
     lags_until: Time,
 }
@@ -236,6 +256,21 @@ impl Ledger {
         sequences.max().unwrap_or(0)
     }
 
+    /// The latest schedule that a stream is known to have stored, and its subject.
+    pub(crate) fn last_schedule(&self, stream: &str) -> Option<(MessageId, String)> {
+        let mut entries = self.streams.get(stream)?.entries.iter();
+        let (id, _) = entries.rfind(|(id, entry)| {
+            matches!(entry, Entry::Stored { .. }) && self.messages[**id].is_schedule()
+        })?;
+        Some((*id, self.messages[*id].subject.clone()))
+    }
+
+    /// The streams that have ever been in memory.
+    pub(crate) fn memory_streams(&self) -> Vec<String> {
+        let streams = self.streams.iter().filter(|(_, it)| it.lifetime.has_been_in_memory);
+        streams.map(|(name, _)| name.clone()).collect()
+    }
+
     /// Whether a stream has had exactly one replica since the last check.
     pub(crate) fn is_unreplicated(&self, stream: &str) -> bool {
         self.streams.get(stream).is_some_and(|it| it.configs.always(|rules| rules.replicas == 1))
@@ -258,6 +293,18 @@ impl Ledger {
         std::iter::once(stream).chain(origins).collect()
     }
 
+    /// Whether a stream or one of its origins, directly or not, may have used a sequence twice.
+    fn has_rewound(&self, name: &str) -> bool {
+        let lifetime = &self.streams[name].lifetime;
+        lifetime.has_rewound || lifetime.origins.iter().any(|origin| self.has_rewound(origin))
+    }
+
+    /// Whether a stream is `root`, or has ever copied from `root`, directly or not.
+    fn descends_from(&self, name: &str, root: &str) -> bool {
+        let mut origins = self.streams[name].lifetime.origins.iter();
+        name == root || origins.any(|origin| self.descends_from(origin, root))
+    }
+
     fn stream(&mut self, name: &str) -> &mut Stream {
         self.streams.entry(name.to_owned()).or_default()
     }
@@ -270,11 +317,17 @@ impl Ledger {
 
     pub(crate) fn disturb(&mut self) {
         self.is_disturbed = true;
+        self.has_moved = true;
+    }
+
+    /// Whether all faults have long ended, and nothing has moved since the last check.
+    pub(crate) fn is_calm(&self, now: Time) -> bool {
+        !self.has_moved && now >= self.lags_until
     }
 
     /// Records a fault that ends at `end`.
     pub(crate) fn fault(&mut self, end: Time) {
-        self.disturb();
+        self.is_disturbed = true;
         self.lags_until = self.lags_until.max(end + CATCHES_UP_WITHIN);
     }
 
@@ -297,13 +350,22 @@ impl Ledger {
         let stream = self.stream(name);
         let shortest = stream.lifetime.shortest_duplicate_window.get_or_insert(Duration::MAX);
         *shortest = rules.duplicate_window.min(*shortest);
-        stream.lifetime.has_rollups |= rules.has_markers;
+        stream.lifetime.has_been_in_memory |= rules.is_in_memory;
+        stream.lifetime.has_been_full_mirror |= rules.is_full_mirror;
         stream.lifetime.may_discard_jobs |= rules.limits.retention == Retention::WorkQueue
             && (rules.removes_beyond() != (u64::MAX, u64::MAX)
                 || rules.max_age < Duration::from_nanos(u64::MAX)
                 || config["allow_msg_ttl"] == true
                 || rules.has_markers);
         stream.configs.request(Some(rules));
+    }
+
+    /// Records that an update is about to change the retention of a stream.
+    pub(crate) fn change_retention(&mut self, name: &str, now: Time) {
+        let is_calm = self.is_calm(now);
+        let stream = self.stream(name);
+        stream.lifetime.has_changed_retention = true;
+        stream.may_have_dropped_copies |= !is_calm;
     }
 
     pub(crate) fn answer_stream(&mut self, name: &str, outcome: Outcome) {
@@ -374,18 +436,21 @@ impl Ledger {
 
     /// Records a complete backup that was requested at `sent`.
     pub(crate) fn backed_up(&mut self, name: &str, has_consumers: bool, sent: Time, now: Time) {
-        let messages = self.certainly_stored(name, sent, now);
+        let messages = self.certainly_stored(name, |_, _| true, sent, now);
         let stream = self.stream(name);
         let consumers = stream.consumers.iter().filter(|(_, it)| has_consumers && it.is_certain());
         let consumers = consumers.map(|(name, _)| name.clone()).collect();
-        stream.lifetime.backup = Backup { messages, consumers };
+        stream.lifetime.backup = Backup { messages, consumers, ended: now };
     }
 
     /// Records a restore of the latest backup, which has this configuration.
     pub(crate) fn request_restore(&mut self, name: &str, config: &Value) {
         self.request_stream(name, config);
-        self.stream(name).was_restored = true;
+        let deleted = self.stream(name).deleted.unwrap_or_default();
         self.rewind(name, "restore", NEXT_CHECK);
+        let stream = self.stream(name);
+        stream.was_restored = true;
+        stream.undone = stream.lifetime.backup.ended..deleted;
     }
 
     /// Returns the consumers that the restore must have brought back.
@@ -412,9 +477,19 @@ impl Ledger {
         stream.lifetime.backup.consumers.clone()
     }
 
+    /// Records that the operator has copied the directory of an unreplicated stream.
+    pub(crate) fn directory_copied(&mut self, name: &str) {
+        let stream = self.stream(name);
+        stream.lifetime.copied_configs = stream.configs.seen.clone();
+    }
+
     /// Records that the directory of an unreplicated stream was replaced by an older copy.
     pub(crate) fn older_directory(&mut self, name: &str, now: Time) {
         self.rewind(name, "older directory", now);
+        let Stream { configs, lifetime, .. } = self.stream(name);
+        // The operator may have a request under way, which must remain the latest.
+        configs.seen.splice(..0, lifetime.copied_configs.clone());
+        configs.unconfirmed.splice(..0, lifetime.copied_configs.iter().cloned().map(Some));
     }
 
     /// Records that a stream and its consumers may return to an earlier state.
@@ -422,6 +497,7 @@ impl Ledger {
         let stream = self.stream(name);
         stream.doubt(until, event);
         stream.deleted = None;
+        stream.undone = Range::default();
         stream.linked_origins.clear();
         for consumer in stream.consumers.values_mut() {
             consumer.interrupt();
@@ -478,6 +554,9 @@ impl Ledger {
             for consumer in stream.consumers.values_mut() {
                 if loses_everything || consumer.configs.ever(|it| it.is_in_memory) {
                     consumer.lose(server, replicas, until);
+                    if self.is_standalone {
+                        consumer.ended_with_process.get_or_insert(until);
+                    }
                 }
             }
         }
@@ -486,10 +565,12 @@ impl Ledger {
     /// Records a message before the message is sent. Its id is [`Ledger::next_id`].
     pub(crate) fn publish(&mut self, message: Published) {
         let id = self.next_id();
+        if let Some(schedule) = message.cancels {
+            self.cancellations.entry(schedule).or_default().push(id);
+        }
         let stream = self.stream(message.stream());
         stream.entries.insert(id, Entry::Unanswered);
         if let Some(scope) = message.header("Nats-Rollup") {
-            stream.lifetime.has_rollups = true;
             stream.removals.push(Removal {
                 filter: if scope == "sub" { message.subject.clone() } else { String::new() },
                 sequences: 0..u64::MAX,
@@ -506,6 +587,10 @@ impl Ledger {
     /// Records that a message was refused, together with the rest of its batch.
     pub(crate) fn refused(&mut self, id: MessageId) -> Checked {
         let name = self.messages[id].stream().to_owned();
+        // A replica that has not heard of its stream's deletion may answer beside its successor.
+        if self.streams[&name].is_doubted(NEXT_CHECK) {
+            return Ok(());
+        }
         for id in self.batch_of(id) {
             let stream = self.stream(&name);
             let before = stream.entries.insert(id, Entry::Refused);
@@ -516,6 +601,7 @@ impl Ledger {
                 "message {id} was stored, but its publisher was refused"
             );
             stream.removals.retain(|removal| removal.rollup != Some(id));
+            self.cancellations.values_mut().for_each(|ids| ids.retain(|other| *other != id));
         }
         Ok(())
     }
@@ -593,6 +679,23 @@ impl Ledger {
         );
         Ok(id)
     }
+}
+
+/// Checks that a delivered message has its publisher's own headers, and no instruction to a stream
+/// that its publisher has not given.
+fn verify_header_block(stream: &str, published: &Published, found: &crate::Message) -> Checked {
+    const INSTRUCTIONS: [&str; 3] = ["Nats-Batch-", "Nats-Expected-", "Nats-Msg-Id"];
+    let subject = &published.subject;
+    for (name, value) in published.headers.iter().filter(|(name, _)| !name.starts_with("Nats-")) {
+        let is_intact = found.header_value(name) == Some(value.as_str());
+        require!(is_intact, Changed, stream, "a message on {subject} has lost its header {name}");
+    }
+    for (name, _) in found.header.lines().filter_map(|line| line.split_once(':')) {
+        let is_foreign =
+            INSTRUCTIONS.iter().any(|it| name.starts_with(it)) && published.header(name).is_none();
+        require!(!is_foreign, Changed, stream, "a message on {subject} has got the header {name}");
+    }
+    Ok(())
 }
 
 /// What follows the number in a payload.

@@ -64,8 +64,12 @@ pub(super) struct StreamRules {
     pub is_mirror: bool,
     /// A limit makes the stream refuse new messages instead of removing old messages.
     pub discards_new: bool,
-    /// The stream may refuse a valid message.
-    pub may_refuse: bool,
+    pub discards_new_per_subject: bool,
+    /// 0 for a sealed stream.
+    pub max_message_bytes: u64,
+    pub allows_rollups: bool,
+    /// A mirror that has all subjects of its origin, and so may answer the origin's direct gets.
+    pub is_full_mirror: bool,
     pub is_in_memory: bool,
     /// The stream acknowledges a message before writing the message.
     pub writes_late: bool,
@@ -106,15 +110,25 @@ impl StreamRules {
             replicas: config["num_replicas"].as_u64().unwrap_or(1).max(1),
             is_mirror,
             discards_new,
-            may_refuse: discards_new
-                || config["sealed"] == true
-                || limit(&config["max_msg_size"]) < u64::MAX,
+            discards_new_per_subject: config["discard_new_per_subject"] == true,
+            max_message_bytes: if config["sealed"] == true {
+                0
+            } else {
+                limit(&config["max_msg_size"])
+            },
+            allows_rollups: config["allow_rollup_hdrs"] == true,
+            is_full_mirror: is_mirror && text(&config["mirror"]["filter_subject"]).is_empty(),
             is_in_memory: config["storage"] == "memory",
             writes_late: config["persist_mode"] == "async",
             syncs_late: sync_interval.is_some_and(|interval| interval != "always"),
             has_markers: limit(&config["subject_delete_marker_ttl"]) < u64::MAX,
             has_strong_reads: config["metadata"]["read_consistency"] == "strong",
         }
+    }
+
+    /// Whether the stream may refuse a valid message.
+    pub(super) fn may_refuse(&self) -> bool {
+        self.discards_new || self.max_message_bytes < u64::MAX
     }
 
     /// The messages and the bytes beyond which the stream removes old messages. A stream with
@@ -136,6 +150,10 @@ pub(super) struct ConsumerRules {
     pub reads_backlog: bool,
     pub start_sequence: u64,
     pub max_deliver: u64,
+    /// Only the acknowledgement of a message releases that message.
+    pub is_explicit: bool,
+    /// A delivery releases its message.
+    pub needs_no_acks: bool,
     /// The consumer repeats each delivery until a worker has acknowledged that very message.
     pub is_reliable: bool,
     /// 0 for the replicas of the stream.
@@ -143,6 +161,8 @@ pub(super) struct ConsumerRules {
     pub is_in_memory: bool,
     /// The server deletes the consumer when the consumer is inactive.
     pub is_ephemeral: bool,
+    /// A run lasts long enough for that deletion.
+    pub may_expire: bool,
 }
 
 impl ConsumerRules {
@@ -151,16 +171,21 @@ impl ConsumerRules {
         let is_ephemeral = text(&config["durable_name"]).is_empty();
         let max_deliver = limit(&config["max_deliver"]);
         let replicas = config["num_replicas"].as_u64().unwrap_or(0);
+        let is_explicit = config["ack_policy"] == "explicit";
+        let threshold = Duration::from_nanos(config["inactive_threshold"].as_u64().unwrap_or(0));
         ConsumerRules {
             filters: filters.map(text).filter(|filter| !filter.is_empty()).collect(),
             reads_backlog: !["new", "last", "last_per_subject"]
                 .contains(&text(&config["deliver_policy"]).as_str()),
             start_sequence: config["opt_start_seq"].as_u64().unwrap_or(0),
             max_deliver,
-            is_reliable: config["ack_policy"] == "explicit" && max_deliver == u64::MAX,
+            is_explicit,
+            needs_no_acks: config["ack_policy"] == "none",
+            is_reliable: is_explicit && max_deliver == u64::MAX,
             replicas: if is_ephemeral { 1 } else { replicas },
             is_in_memory: config["mem_storage"] == true,
             is_ephemeral,
+            may_expire: is_ephemeral && threshold < Duration::from_secs(3_600),
         }
     }
 
@@ -235,6 +260,11 @@ impl<T: Clone> Configs<T> {
         self.is_unknown
             || (self.may_vanish && has_property(None))
             || possible.any(|config| has_property(config.as_ref()))
+    }
+
+    /// Whether the asset exists with this property, whatever becomes of the unanswered requests.
+    pub(super) fn allows_only(&self, has_property: impl Fn(&T) -> bool) -> bool {
+        !self.allows(|config| !config.is_some_and(&has_property))
     }
 
     pub(super) fn always(&self, has_property: impl Fn(&T) -> bool) -> bool {

@@ -2,12 +2,12 @@
 
 use super::consumers::Consumer;
 use super::fate::{Fate, Judge};
-use super::rules::{Configs, ConsumerRules, StreamRules, matches, text};
-use super::{Entry, Ledger, MessageId, NEXT_CHECK, Stream};
+use super::rules::{Configs, ConsumerRules, Retention, StreamRules, matches, text};
+use super::{Entry, Ledger, MessageId, NEXT_CHECK, Published, Stream};
 use crate::violation::{Checked, require};
 use crate::{Content, Kind, Problem, Time, Violation};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// What healthy servers show.
@@ -26,6 +26,8 @@ pub(crate) struct SurveyedStream {
     pub content: Content,
     /// The info of each consumer that a client has created.
     pub consumers: BTreeMap<String, Value>,
+    /// The origins that the stream has heard from, and reports no error for.
+    pub connected_origins: BTreeSet<String>,
 }
 
 impl SurveyedStream {
@@ -37,7 +39,7 @@ impl SurveyedStream {
         consumers: BTreeMap<String, Value>,
     ) -> Self {
         let rules = StreamRules { replicas: replicas as u64, ..StreamRules::new(&config) };
-        SurveyedStream { rules, config, content, consumers }
+        SurveyedStream { rules, config, content, consumers, connected_origins: BTreeSet::new() }
     }
 }
 
@@ -60,10 +62,13 @@ impl Ledger {
 
             self.verify_messages(&judge, name, &present[name.as_str()], &mut certainty)?;
             self.verify_headers(name, surveyed, &present[name.as_str()])?;
-            self.verify_mirror(name, surveyed, &present)?;
+            self.verify_schedules(&judge, name, &present[name.as_str()])?;
+            self.verify_copy(&judge, name, surveyed, &present)?;
+            verify_limits(name, surveyed)?;
             if survey.is_drained {
-                for consumer in surveyed.consumers.keys() {
+                for (consumer, info) in &surveyed.consumers {
                     self.verify_deliveries(&judge, name, consumer, &mut certainty)?;
+                    self.verify_exhausted(name, consumer, info, surveyed, &present[name.as_str()])?;
                 }
             }
         }
@@ -79,16 +84,16 @@ impl Ledger {
     fn identify_all<'a>(&mut self, survey: &'a Survey, now: Time) -> Checked<Present<'a>> {
         let mut present = Present::new();
         for (name, surveyed) in &survey.streams {
-            let may_repeat = self.with_origins(name).iter().any(|it| it.lifetime.has_rewound);
+            let may_repeat = self.has_rewound(name);
             let sequences = present.entry(name).or_default();
             for (sequence, message) in &surveyed.content.messages {
                 let Some(id) = self.identify(name, &message.subject, &message.payload)? else {
                     continue;
                 };
                 if let Some(first) = sequences.insert(id, *sequence) {
-                    let is_copy = name != self.messages[id].stream();
+                    let published = &self.messages[id];
                     require!(
-                        may_repeat && is_copy,
+                        may_repeat && (name != published.stream() || published.schedule.is_some()),
                         Duplicated,
                         name,
                         "message {id} has the sequences {first} and {sequence}"
@@ -152,7 +157,7 @@ impl Ledger {
         let message = &self.messages[id];
         id >= self.first_unchecked
             && self.streams[message.stream()].entries.get(&id) != Some(&Entry::Refused)
-            && self.streams_of(message).contains(name)
+            && self.descends_from(name, message.stream())
     }
 
     /// Checks the duplicate window and the expected sequences of the messages in their own stream.
@@ -204,26 +209,107 @@ impl Ledger {
         Ok(())
     }
 
-    fn verify_mirror(
+    /// Checks that each schedule of a stream fires, unless the schedule is cancelled or removed.
+    fn verify_schedules(
         &self,
+        judge: &Judge<'_>,
+        name: &str,
+        present: &BTreeMap<MessageId, u64>,
+    ) -> Checked {
+        let stream = &self.streams[name];
+        for (&id, entry) in &stream.entries {
+            let message = &self.messages[id];
+            if message.stream() != name || !message.is_schedule() {
+                continue;
+            }
+            let is_waiting = present.contains_key(&id)
+                && !self.may_be_cancelled(id)
+                && !judge.may_be_refusing(name);
+            require!(!is_waiting, NotFired, name, "the schedule {id} is still stored");
+
+            let is_dropped = matches!(entry, Entry::Stored { .. })
+                && id >= self.first_unchecked
+                && !self.is_disturbed
+                && !stream.lifetime.has_rewound
+                && stream.lifetime.readers.is_empty()
+                && stream.configs.always(|rules| rules.limits.retention == Retention::Interest)
+                && !stream.consumers.values().any(|it| it.may_take(&message.subject));
+            require!(!is_dropped, NotFired, name, "the schedule {id} was acknowledged and dropped");
+
+            let cancellations = self.cancellations.get(&id).into_iter().flatten();
+            let cancelled_at = cancellations.filter_map(|it| present.get(it)).min();
+            if let Some((cancelled_at, fired_at)) = cancelled_at.zip(present.get(&(id + 1))) {
+                let is_in_time = fired_at < cancelled_at;
+                require!(
+                    is_in_time,
+                    Kept,
+                    name,
+                    "the schedule {id} has fired after its cancellation"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a copy is connected to its origins, and has their messages in their order. A
+    /// mirror must also have their sequences.
+    fn verify_copy(
+        &self,
+        judge: &Judge<'_>,
         name: &str,
         surveyed: &SurveyedStream,
         present: &Present<'_>,
     ) -> Checked {
-        let origin = text(&surveyed.config["mirror"]["name"]);
-        let Some(originals) = present.get(origin.as_str()) else { return Ok(()) };
-        if self.with_origins(&origin).iter().any(|it| it.lifetime.has_rewound) {
-            return Ok(());
+        for origin in surveyed.rules.limits.origins.iter().map(|origin| origin.name.as_str()) {
+            let Some(originals) = present.get(origin).filter(|_| !self.has_rewound(origin)) else {
+                continue;
+            };
+            let is_connected = surveyed.connected_origins.contains(origin)
+                || judge.obstacle(name, origin).is_some();
+            require!(is_connected, NotCopied, name, "the stream is not connected to {origin}");
+
+            let copied =
+                present[name].iter().filter_map(|(id, at)| Some((*at, *originals.get(id)?)));
+            let mut last = 0;
+            for (sequence, original) in BTreeMap::from_iter(copied) {
+                let is_placed = sequence == original || !surveyed.rules.is_mirror;
+                require!(is_placed, Changed, name, "sequence {sequence} is {original} in {origin}");
+                let is_in_order = last < original || self.has_rewound(name);
+                require!(is_in_order, Reordered, name, "{original} of {origin} follows {last}");
+                last = original;
+            }
         }
-        for (id, sequence) in &present[name] {
-            let original = originals.get(id).unwrap_or(sequence);
-            require!(
-                original == sequence,
-                Changed,
-                name,
-                "message {id} has sequence {sequence}, but {original} in {origin}"
-            );
-        }
+        Ok(())
+    }
+
+    /// Checks `num_redelivered` of a drained consumer, which counts the stored messages that have
+    /// reached `max_deliver`.
+    fn verify_exhausted(
+        &self,
+        name: &str,
+        consumer_name: &str,
+        info: &Value,
+        surveyed: &SurveyedStream,
+        present: &BTreeMap<MessageId, u64>,
+    ) -> Checked {
+        let Some(consumer) = self.streams[name].consumers.get(consumer_name) else { return Ok(()) };
+        let is_counted = consumer.requests == 1
+            && consumer.configs.always(|rules| rules.is_explicit && rules.max_deliver > 1);
+        let exhausted = consumer.deliveries.iter().filter(|(id, delivery)| {
+            delivery.finished.is_none()
+                && delivery.exhausted.is_some_and(|(sequence, time)| {
+                    consumer.remembers(time) && present.get(id) == Some(&sequence)
+                })
+        });
+        let fewest = if is_counted { exhausted.count() } else { 0 };
+        let possible = fewest as u64..=surveyed.content.messages.len() as u64;
+        let count = info["num_redelivered"].as_u64().unwrap_or(0);
+        require!(
+            possible.contains(&count),
+            WrongCount,
+            name,
+            "{name}.{consumer_name} has num_redelivered {count} instead of {possible:?}"
+        );
         Ok(())
     }
 
@@ -250,7 +336,8 @@ impl Ledger {
             );
 
             let is_later = consumer.exists_since.is_none_or(|since| since <= message.sent);
-            let is_wanted = is_later && consumer.configs.ever(|it| it.matches(&message.subject));
+            let is_wanted =
+                is_later && consumer.may_take(&message.subject) && !judge.never_had(name, id);
             if self.counts_in(name, id) && (is_owed || is_wanted) {
                 let verdict = if is_owed { "owed" } else { "uncertain" };
                 *certainty.entry(["deliveries", verdict, ""]).or_default() += 1;
@@ -276,8 +363,10 @@ impl Ledger {
                 let mut consumers = stream.consumers.values();
                 consumers.any(|it| it.configs.ever(|rules| rules.max_deliver < u64::MAX))
             }
-            "mirror_diverged" => self.with_origins(name).iter().any(|it| it.lifetime.has_rewound),
-            "origin_unreachable" => lifetime.origins.iter().any(|it| !judge.is_linked(name, it)),
+            "mirror_diverged" => self.has_rewound(name),
+            "origin_unreachable" => {
+                lifetime.origins.iter().any(|origin| judge.obstacle(name, origin).is_some())
+            }
             // The consumer of a copy that refuses messages, or that was deleted, is not read.
             "consumer_backlog" | "ack_pending_full" => !lifetime.readers.is_empty(),
             _ => false,
@@ -288,7 +377,7 @@ impl Ledger {
     pub(crate) fn verify_read(
         &mut self,
         name: &str,
-        request: &Value,
+        (request, is_direct): (&Value, bool),
         found: Option<(u64, &str, Option<&[u8]>)>,
         sent: Time,
         now: Time,
@@ -298,11 +387,14 @@ impl Ledger {
         let first = request["seq"].as_u64().unwrap_or(0);
         let last = if filter.is_empty() { first } else { u64::MAX };
         let Some(stream) = self.streams.get(name) else { return Ok(()) };
-        // A mirror with `mirror_direct` answers for its origin, from its own messages.
-        if !stream.lifetime.readers.is_empty() {
+        // A mirror may answer for its origin, from its own messages.
+        let mut readers = stream.lifetime.readers.iter();
+        if is_direct && readers.any(|it| self.streams[it].lifetime.has_been_full_mirror) {
             return Ok(());
         }
-        let is_strong = self.is_standalone || stream.configs.always(|rules| rules.has_strong_reads);
+        let is_strong = self.is_standalone
+            || stream.configs.always(|rules| rules.has_strong_reads)
+            || (!is_direct && !self.is_disturbed);
         let is_doubted = !stream.doubts.is_empty();
 
         let mut skipped = first..=last;
@@ -313,18 +405,22 @@ impl Ledger {
                 name,
                 "{request} returns {subject}, sequence {sequence}"
             );
-            if let Some(id) = self.identify(name, subject, payload.unwrap_or_default())? {
+            // A get may show a message that is not durable yet.
+            if let Some(id) = self.identify(name, subject, payload.unwrap_or_default())?
+                && self.streams[name].entries.get(&id) != Some(&Entry::Unanswered)
+            {
                 self.stored(name, id, sequence, now)?;
             }
             skipped = if is_last { sequence + 1..=last } else { first..=sequence - 1 };
         }
 
         // Any replica may answer an ordinary read, and only a check shows that all have a message.
-        for (id, sequence) in self.certainly_stored(name, sent, now) {
-            let is_missed = skipped.contains(&sequence)
-                && matches(&filter, &self.messages[id].subject)
-                && (is_strong || (id < self.first_unchecked && !self.is_disturbed))
-                && !is_doubted;
+        let is_skipped = |message: &Published, sequence: u64| {
+            skipped.contains(&sequence) && matches(&filter, &message.subject)
+        };
+        for (id, sequence) in self.certainly_stored(name, is_skipped, sent, now) {
+            let is_missed =
+                (is_strong || (id < self.first_unchecked && !self.is_disturbed)) && !is_doubted;
             require!(!is_missed, WrongRead, name, "{request} misses sequence {sequence}");
         }
         Ok(())
@@ -354,10 +450,11 @@ impl Ledger {
             stream.removals.clear();
             stream.doubts.clear();
             stream.deleted = None;
+            stream.undone = Default::default();
             stream.losers.clear();
             stream.was_restored = false;
-            let origins = surveyed.iter().flat_map(|it| &it.rules.limits.origins);
-            let origins = origins.map(|origin| origin.name.clone());
+            stream.may_have_dropped_copies = false;
+            let origins = surveyed.iter().flat_map(|it| &it.connected_origins).cloned();
             stream.linked_origins = origins.filter(|it| survey.streams.contains_key(it)).collect();
             for (name, consumer) in &mut stream.consumers {
                 accept_consumer(consumer, surveyed.and_then(|it| it.consumers.get(name)), now);
@@ -365,6 +462,8 @@ impl Ledger {
         }
         self.first_unchecked = self.next_id();
         self.is_disturbed = false;
+        self.has_moved = false;
+        self.lags_until = now;
         Ok(())
     }
 }
@@ -376,9 +475,23 @@ fn accept_consumer(consumer: &mut Consumer, info: Option<&Value>, now: Time) {
     consumer.configs.may_vanish = consumer.configs.ever(|rules| rules.is_ephemeral);
     consumer.is_new = false;
     consumer.losers.clear();
+    consumer.ended_with_process = None;
     if consumer.doubted_until == Some(NEXT_CHECK) {
         consumer.doubted_until = Some(now);
     }
+}
+
+/// Checks that a stream is within its limits of count, whatever the ledger knows of its messages.
+fn verify_limits(name: &str, stream: &SurveyedStream) -> Checked {
+    let mut subjects: BTreeMap<&str, u64> = BTreeMap::new();
+    for message in stream.content.messages.values() {
+        *subjects.entry(&message.subject).or_default() += 1;
+    }
+    let (max_messages, _) = stream.rules.removes_beyond();
+    let is_within = subjects.values().sum::<u64>() <= max_messages
+        && subjects.values().all(|count| *count <= stream.rules.limits.messages_per_subject);
+    require!(is_within, Kept, name, "the stream has {subjects:?}, which is beyond a limit");
+    Ok(())
 }
 
 /// Checks that a stream and its consumers exist, or do not exist, as the replies have said.

@@ -7,7 +7,7 @@
 
 use super::Runner;
 use crate::ledger::rules::{elements, text};
-use crate::ledger::{Certainty, Outcome, Survey, SurveyedStream};
+use crate::ledger::{Certainty, OVERHEAD_BYTES, Outcome, Survey, SurveyedStream};
 use crate::program::{Answer, Work};
 use crate::violation::{Checked, require};
 use crate::{Account, Content, Kind, Violation};
@@ -24,10 +24,14 @@ const AGREES_WITHIN: Duration = Duration::from_secs(30);
 
 impl Runner<'_> {
     pub(super) fn check(&mut self) -> Checked {
-        while !self.producers.is_empty() {
+        while !self.producers.iter().all(|producer| producer.is_steady()) {
             self.tick(Duration::MAX)?;
         }
         self.outlast_faults()?;
+        if !self.producers.is_empty() {
+            self.wait(Duration::from_secs(1))?;
+            self.producers.clear();
+        }
         self.deployment.note("the check begins");
         self.wait(if self.ledger.is_disturbed() {
             REQUESTS_END_WITHIN
@@ -35,6 +39,8 @@ impl Runner<'_> {
             Duration::from_millis(200)
         })?;
 
+        // First, because a server that answers a call also reports its usage.
+        self.eventually(Runner::verify_memory_usage)?;
         let (survey, certainty) = self.eventually(|runner| {
             let survey = runner.survey(false)?;
             let certainty = runner.ledger.verify(&survey, runner.deployment.now())?;
@@ -69,6 +75,28 @@ impl Runner<'_> {
         }
         self.deployment.note("the check has passed");
         self.wait(Duration::from_millis(50))
+    }
+
+    /// Checks that the account is charged for no more memory than its messages can take.
+    fn verify_memory_usage(&mut self) -> Checked {
+        let streams = self.ledger.memory_streams();
+        if streams.is_empty() {
+            return Ok(());
+        }
+        self.require_health()?;
+        let (outcome, account) = self.call_as(Account::Application, "INFO", &Value::Null)?;
+        require!(outcome == Outcome::Confirmed, NotHealed, "", "INFO fails: {}", account["error"]);
+
+        let mut bound = 0;
+        for name in &streams {
+            for (_, content) in self.replicas_of(name)? {
+                let sizes = content.messages.values().map(|it| it.payload.len() as u64);
+                bound += sizes.map(|bytes| bytes + OVERHEAD_BYTES).sum::<u64>();
+            }
+        }
+        let charged = account["memory"].as_u64().unwrap_or(u64::MAX);
+        require!(charged <= bound, Leak, "", "the account has memory {charged}, beyond {bound}");
+        Ok(())
     }
 
     fn count_verdicts(&mut self, certainty: Certainty, wanted: &str) {
@@ -125,8 +153,7 @@ impl Runner<'_> {
         Ok(behaviours)
     }
 
-    /// Reads all streams. Fails unless all servers are healthy and all replicas are equal.
-    fn survey(&mut self, is_drained: bool) -> Checked<Survey> {
+    fn require_health(&mut self) -> Checked {
         self.restart_failed_servers();
         for server in 0..self.servers {
             if let Some(problem) = self.deployment.health_problem(server) {
@@ -137,7 +164,12 @@ impl Runner<'_> {
                 ));
             }
         }
+        Ok(())
+    }
 
+    /// Reads all streams. Fails unless all servers are healthy and all replicas are equal.
+    fn survey(&mut self, is_drained: bool) -> Checked<Survey> {
+        self.require_health()?;
         let mut infos = Vec::new();
         for name in self.ledger.stream_names() {
             let Some(info) = self.info(&name, "STREAM.INFO")? else { continue };
@@ -152,10 +184,15 @@ impl Runner<'_> {
         for (name, info, consumers) in infos {
             let peers = 1 + elements(&info["cluster"]["replicas"]).count();
             let content = self.common_content(&name, peers)?;
-            survey.streams.insert(
-                name,
-                SurveyedStream::new(info["config"].clone(), peers, content, consumers),
-            );
+            if is_drained && self.servers > 1 {
+                self.compare_consumers(&name, &consumers)?;
+            }
+
+            let mut stream = SurveyedStream::new(info["config"].clone(), peers, content, consumers);
+            let origins = elements(&info["sources"]).chain([&info["mirror"]]);
+            let connected = origins.filter(|it| it["active"].is_u64() && it["error"].is_null());
+            stream.connected_origins = connected.map(|it| text(&it["name"])).collect();
+            survey.streams.insert(name, stream);
         }
         survey.problems =
             (0..self.servers).flat_map(|server| self.deployment.problems(server)).collect();
@@ -212,11 +249,10 @@ impl Runner<'_> {
         if info["config"]["deliver_subject"].is_string() {
             return Ok(());
         }
-        // A worker that keeps its inbox cannot withdraw a pull that it has given up.
-        let keeps_inbox = self.workers.get(asset).is_some_and(|it| it.behaviour.keeps_inbox);
+        let may_have_more = self.workers.get(asset).is_some_and(|it| it.may_have_extra_pulls());
         let waiting = info["num_waiting"].as_u64().unwrap_or(0);
         require!(
-            waiting == 1 || (waiting > 1 && keeps_inbox),
+            waiting == 1 || (waiting > 1 && may_have_more),
             Stalled,
             stream,
             "{asset} has num_waiting {waiting} with one worker"
@@ -224,7 +260,28 @@ impl Runner<'_> {
         Ok(())
     }
 
-    fn common_content(&mut self, name: &str, peers: usize) -> Checked<Content> {
+    /// Checks that each replica of a drained consumer has the state of its leader.
+    fn compare_consumers(&mut self, stream: &str, leaders: &BTreeMap<String, Value>) -> Checked {
+        for server in (0..self.servers).filter(|_| !leaders.is_empty()) {
+            for info in self.deployment.consumer_infos(server, stream) {
+                let name = text(&info["name"]);
+                let Some(leader) = leaders.get(&name) else { continue };
+                for field in ["/num_ack_pending", "/num_redelivered", "/delivered/consumer_seq"] {
+                    let (own, expected) = (info.pointer(field), leader.pointer(field));
+                    require!(
+                        own == expected,
+                        ReplicasDiffer,
+                        stream,
+                        "{stream}.{name} has {field} {own:?} on s{server}, and {expected:?} on its leader"
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The content of each replica of a stream, with its server.
+    fn replicas_of(&mut self, name: &str) -> Checked<Vec<(usize, Content)>> {
         let mut replicas = Vec::new();
         for server in 0..self.servers {
             let content = self.deployment.content(server, name);
@@ -237,6 +294,11 @@ impl Runner<'_> {
             };
             replicas.extend(content.map_err(unreadable)?.map(|content| (server, content)));
         }
+        Ok(replicas)
+    }
+
+    fn common_content(&mut self, name: &str, peers: usize) -> Checked<Content> {
+        let mut replicas = self.replicas_of(name)?;
         require!(
             replicas.len() == peers,
             NotHealed,

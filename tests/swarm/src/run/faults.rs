@@ -104,6 +104,7 @@ impl Runner<'_> {
             Fault::RemoveFile | Fault::EmptyFile => (Loss::Files(stream), "missing file", now),
             Fault::CopyDirectory => {
                 self.faults.copies.insert(stream.to_owned(), server);
+                self.ledger.directory_copied(stream);
                 (Loss::Memory, "restart", now)
             }
             Fault::OlderDirectory => {
@@ -112,6 +113,7 @@ impl Runner<'_> {
             }
             Fault::FullDisk => return self.ledger.add_event("full disk"),
             Fault::ReadError => return self.ledger.add_event("read error"),
+            Fault::MissingDirectory => return self.ledger.add_event("missing directory"),
             Fault::Pause
             | Fault::Isolate
             | Fault::CutLink

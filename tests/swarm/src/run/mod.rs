@@ -152,7 +152,7 @@ impl Runner<'_> {
             Step::DeleteMessage { stream, request } => self.remove_messages(stream, false, request),
             Step::Get { stream, direct, request } => self.get(stream, *direct, request),
             Step::Backup { stream, request } => self.back_up(stream, request),
-            Step::Restore { stream } => self.restore(stream),
+            Step::Restore { stream, config } => self.restore(stream, config),
             Step::Consumer { name, config } => self.put_consumer(name, config),
             Step::DeleteConsumer { name } => self.delete_consumer(name),
             Step::ResetConsumer { name, request } => self.reset_consumer(name, request),
@@ -174,7 +174,9 @@ impl Runner<'_> {
 
     /// Lets the servers work for at most `limit`, and then gives all clients and faults a turn.
     fn tick(&mut self, limit: Duration) -> Checked {
-        let due = self.producers.iter().map(Producer::due).chain(self.faults.due()).min();
+        let late_answers = self.workers.values().filter_map(Worker::due);
+        let producers = self.producers.iter().map(Producer::due);
+        let due = producers.chain(late_answers).chain(self.faults.due()).min();
         let until_due = due.map_or(limit, |due| due.saturating_sub(self.now()).max(BUSY_TICK));
         self.deployment.advance(self.tick.min(limit).min(until_due));
         self.tick = IDLE_TICK.min(self.tick * 2);
@@ -303,7 +305,8 @@ impl Runner<'_> {
 /// The outcome of a call or a publish, and the parsed reply.
 ///
 /// Only errors that a request gets before the request is carried out count as refusals. After a
-/// failure of the disk or the loss of a leader, the request may still take effect.
+/// failure of the disk, whose description has a path, or the loss of a leader, the request may
+/// still take effect.
 fn classify(reply: &Message) -> (Outcome, Value) {
     const REFUSALS: [&str; 5] =
         ["maximum ", "not permitted", "not found", "no message found", "can not"];
@@ -314,7 +317,7 @@ fn classify(reply: &Message) -> (Outcome, Value) {
     let description = error["description"].as_str().unwrap_or_default();
     let is_refusal = error["code"] == 400
         || error["err_code"] == INVALID_CONFIGURATION
-        || REFUSALS.iter().any(|text| description.contains(text));
+        || (REFUSALS.iter().any(|text| description.contains(text)) && !description.contains('/'));
     let outcome = match reply.status() {
         Some(503) => Outcome::Refused,
         Some(_) => Outcome::Unknown,

@@ -35,7 +35,12 @@ impl Runner<'_> {
 
     pub(super) fn update_stream(&mut self, name: &str, changes: &Value) -> Checked {
         let Some(config) = self.configs.get(name) else { return Ok(()) };
-        let config = merged(config.clone(), changes);
+        let retention =
+            |config: &Value| config["retention"].as_str().unwrap_or("limits").to_owned();
+        let (before, config) = (retention(config), merged(config.clone(), changes));
+        if retention(&config) != before {
+            self.ledger.change_retention(name, self.deployment.now());
+        }
         if changes["num_replicas"].is_u64() || changes["placement"].is_object() {
             self.ledger.disturb();
         }
@@ -60,11 +65,21 @@ impl Runner<'_> {
 
     pub(super) fn delete_stream(&mut self, name: &str) -> Checked {
         let sent = self.now();
+        self.drop_late_answers(name);
         self.ledger.request_stream_deletion(name);
         let (outcome, _) = self.call(&format!("STREAM.DELETE.{name}"), &Value::Null)?;
         self.ledger.answer_stream_deletion(name, outcome, sent, self.deployment.now());
         self.faults.forget_directory(name);
         Ok(())
+    }
+
+    /// Replaces a subject in the place of `seq` by the subject's latest sequence.
+    fn with_sequence(&self, stream: &str, request: &Value) -> Value {
+        let mut request = request.clone();
+        if let Some(subject) = request["seq"].as_str() {
+            request["seq"] = self.ledger.last_sequence(stream, subject).max(1).into();
+        }
+        request
     }
 
     pub(super) fn remove_messages(
@@ -73,6 +88,7 @@ impl Runner<'_> {
         is_purge: bool,
         request: &Value,
     ) -> Checked {
+        let request = &self.with_sequence(stream, request);
         self.ledger.request_removal(stream, is_purge, request, self.deployment.now());
         let api = if is_purge { "STREAM.PURGE" } else { "STREAM.MSG.DELETE" };
         let (outcome, _) = self.call(&format!("{api}.{stream}"), request)?;
@@ -83,6 +99,7 @@ impl Runner<'_> {
     pub(super) fn get(&mut self, stream: &str, is_direct: bool, request: &Value) -> Checked {
         const NO_MESSAGE: u64 = 10037;
         let Some(server) = self.next_server() else { return Ok(()) };
+        let request = &self.with_sequence(stream, request);
         let api = if is_direct { "DIRECT.GET" } else { "STREAM.MSG.GET" };
         let (sent, subject) = (self.now(), format!("$JS.API.{api}.{stream}"));
         let message = Message::new(&subject, request.to_string());
@@ -105,7 +122,7 @@ impl Runner<'_> {
             return Ok(());
         };
         self.count_call(api, Outcome::Confirmed);
-        self.ledger.verify_read(stream, request, found, sent, self.deployment.now())
+        self.ledger.verify_read(stream, (request, is_direct), found, sent, self.deployment.now())
     }
 
     pub(super) fn back_up(&mut self, stream: &str, settings: &Value) -> Checked {
@@ -152,8 +169,9 @@ impl Runner<'_> {
         Ok(())
     }
 
-    pub(super) fn restore(&mut self, stream: &str) -> Checked {
-        let Some(archive) = self.archives.get(stream).cloned() else { return Ok(()) };
+    pub(super) fn restore(&mut self, stream: &str, changes: &Value) -> Checked {
+        let Some(mut archive) = self.archives.get(stream).cloned() else { return Ok(()) };
+        archive.description["config"] = merged(archive.description["config"].take(), changes);
         self.delete_stream(stream)?;
 
         let config = &archive.description["config"];
@@ -176,7 +194,7 @@ impl Runner<'_> {
     }
 
     fn upload(&mut self, stream: &str, archive: &Archive) -> Checked<Outcome> {
-        let api = format!("STREAM.RESTORE.{stream}");
+        let (start, api) = (self.now(), format!("STREAM.RESTORE.{stream}"));
         let (outcome, response) = self.call_as(Account::Application, &api, &archive.description)?;
         if outcome != Outcome::Confirmed {
             return Ok(outcome);
@@ -193,7 +211,9 @@ impl Runner<'_> {
                 Some(reply) if reply.payload.is_empty() && reply.status().is_none() => {}
                 reply => {
                     let reply = reply.map(|it| it.header + &String::from_utf8_lossy(&it.payload));
-                    self.deployment.note(&format!("  the restore has failed: {reply:?}"));
+                    let text = format!("the restore of a complete backup has failed: {reply:?}");
+                    require!(!self.ledger.is_calm(start), WrongAsset, stream, "{text}");
+                    self.deployment.note(&format!("  {text}"));
                     break;
                 }
             }
@@ -221,6 +241,7 @@ impl Runner<'_> {
     }
 
     pub(super) fn delete_consumer(&mut self, asset: &str) -> Checked {
+        self.drop_late_answers(asset);
         self.ledger.request_consumer_deletion(asset);
         let (outcome, _) = self.call(&format!("CONSUMER.DELETE.{asset}"), &Value::Null)?;
         self.ledger.answer_consumer_deletion(asset, outcome);

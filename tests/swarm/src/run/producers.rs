@@ -20,6 +20,10 @@ impl Producer {
     pub(super) fn due(&self) -> Time {
         self.due
     }
+
+    pub(super) fn is_steady(&self) -> bool {
+        self.step.steady
+    }
 }
 
 impl Runner<'_> {
@@ -57,7 +61,7 @@ impl Runner<'_> {
 
         for position in positions.filter(|position| *position < count) {
             let (id, is_last) = (self.ledger.next_id(), position + 1 == count);
-            let mut subject = step.subject.clone();
+            let mut subject = step.subject.replace('*', ["x", "y", "z"][position as usize % 3]);
             let mut headers = self.fill_in_headers(stream, step, position);
             if step.atomic {
                 headers.insert("Nats-Batch-Id".into(), first.to_string());
@@ -65,6 +69,14 @@ impl Runner<'_> {
                 if is_last {
                     headers.insert("Nats-Batch-Commit".into(), "1".into());
                 }
+            }
+            let mut cancels = None;
+            if step.cancels
+                && step.schedule == 0
+                && let Some((schedule, its_subject)) = self.ledger.last_schedule(stream)
+            {
+                cancels = Some(schedule);
+                subject = its_subject;
             }
             if step.schedule > 0 {
                 // A schedule replaces an earlier schedule with the same subject.
@@ -87,6 +99,7 @@ impl Runner<'_> {
                 subject,
                 headers,
                 batch: batch.clone(),
+                cancels,
                 ..published.clone()
             });
             if step.schedule > 0 {

@@ -2,14 +2,18 @@
 //! pulls again only when its pull has ended, its connection has closed, or two heartbeats are missing.
 
 use super::{Requester, Runner};
+use crate::ledger::MessageId;
 use crate::program::{Answer, Work};
 use crate::violation::Checked;
 use crate::{Account, Message, Subscription, Time};
 use serde_json::json;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The pause after a pull that was refused or has found no responder.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// How long a worker takes for [`Answer::AckLate`].
+const LATE_BY: Duration = Duration::from_millis(300);
 
 #[derive(Default)]
 pub(super) struct Worker {
@@ -20,6 +24,19 @@ pub(super) struct Worker {
     /// The id under which a priority group has pinned the worker.
     pin: Option<String>,
     deliveries: usize,
+    /// The acknowledgements that the worker has yet to send, with their times.
+    late_answers: VecDeque<(Time, Received)>,
+    /// The worker has given up a pull that may still be waiting.
+    has_given_up: bool,
+}
+
+/// What a worker needs to answer a delivery.
+struct Received {
+    server: usize,
+    reply: String,
+    /// `None` for a delete marker.
+    id: Option<MessageId>,
+    sequence: u64,
 }
 
 struct Inbox {
@@ -35,6 +52,17 @@ struct Pull {
 }
 
 impl Worker {
+    /// When the next late acknowledgement is due.
+    pub(super) fn due(&self) -> Option<Time> {
+        self.late_answers.front().map(|(due, _)| *due)
+    }
+
+    /// Whether more than one pull may be waiting. A worker that keeps its inbox cannot withdraw a
+    /// pull that it has given up.
+    pub(super) fn may_have_extra_pulls(&self) -> bool {
+        self.has_given_up && self.behaviour.keeps_inbox
+    }
+
     fn expires(&self) -> Duration {
         Duration::from_millis(if self.behaviour.expires == 0 {
             30_000
@@ -59,6 +87,12 @@ impl Runner<'_> {
         self.run_workers()
     }
 
+    /// Keeps the workers of a stream or consumer from answering to a successor of the same name.
+    pub(super) fn drop_late_answers(&mut self, asset: &str) {
+        let workers = self.workers.iter_mut().filter(|(name, _)| name.starts_with(asset));
+        workers.for_each(|(_, worker)| worker.late_answers.clear());
+    }
+
     pub(super) fn run_workers(&mut self) -> Checked {
         let mut workers = std::mem::take(&mut self.workers);
         let outcome = workers.values_mut().try_for_each(|worker| self.run_worker(worker));
@@ -77,8 +111,16 @@ impl Runner<'_> {
                 Some(messages) => messages
                     .iter()
                     .try_for_each(|message| self.handle(worker, server, since, message))?,
-                None => self.close_inbox(worker),
+                None => {
+                    worker.late_answers.clear();
+                    self.close_inbox(worker);
+                }
             }
+        }
+        while worker.due().is_some_and(|due| due <= self.now())
+            && let Some((_, received)) = worker.late_answers.pop_front()
+        {
+            self.answer(&worker.behaviour.consumer, received, Answer::AckSync);
         }
         if worker
             .pull
@@ -88,6 +130,7 @@ impl Runner<'_> {
             self.tally.add("pulls without heartbeats", 1);
             self.deployment.note(&format!("  {} misses heartbeats", worker.behaviour.consumer));
             worker.pull = None;
+            worker.has_given_up = true;
         }
 
         match push_subject {
@@ -119,7 +162,7 @@ impl Runner<'_> {
             self.close_inbox(worker);
             self.open_inbox(worker, format!("_INBOX.pull.{}", self.turn));
         } else if worker.inbox.is_none() {
-            self.open_inbox(worker, format!("_INBOX.{consumer}"));
+            self.open_inbox(worker, format!("_INBOX.{consumer}.{}", self.turn));
         }
         let Some(inbox) = &worker.inbox else { return };
 
@@ -170,13 +213,15 @@ impl Runner<'_> {
                 }
                 if status != 408 {
                     worker.next_pull = self.now() + RETRY_AFTER;
+                    // A 408 may follow, and end the next pull in the worker's eyes.
+                    worker.has_given_up = true;
                 }
             }
         }
         Ok(())
     }
 
-    /// Answers a delivery.
+    /// Records a delivery, and answers now or later.
     fn process(
         &mut self,
         worker: &mut Worker,
@@ -198,30 +243,42 @@ impl Runner<'_> {
         let (sequence, count) =
             token(3).zip(token(4)).unwrap_or_else(|| panic!("not a delivery: {message:?}"));
         let (consumer, now) = (&worker.behaviour.consumer, self.now());
-        let answer = worker.behaviour.answers[worker.deliveries % worker.behaviour.answers.len()];
+        let is_repeated = worker.behaviour.repeats_answers && count <= 3;
+        let turn = if is_repeated { sequence as usize } else { worker.deliveries };
+        let answer = worker.behaviour.answers[turn % worker.behaviour.answers.len()];
         worker.deliveries += 1;
         self.tally.add(format!("answer: {answer:?}"), 1);
         self.deployment
             .note(&format!("  {consumer} delivers sequence {sequence}, count {count}: {answer:?}"));
         let id = self.ledger.delivered(consumer, message, (sequence, count), subscribed, now)?;
 
+        let received = Received { server, reply: message.reply.clone(), id, sequence };
+        if answer == Answer::AckLate {
+            worker.late_answers.push_back((now + LATE_BY, received));
+        } else {
+            self.answer(consumer, received, answer);
+        }
+        Ok(())
+    }
+
+    fn answer(&mut self, consumer: &str, received: Received, answer: Answer) {
+        let (Received { server, reply, id, sequence }, now) = (received, self.now());
         let mut requester = Requester::Nobody;
         if let (Some(id), Answer::Ack | Answer::AckSync | Answer::Term) = (id, answer) {
             self.ledger.finished(consumer, id, now);
             if answer == Answer::AckSync {
                 requester =
-                    Requester::Worker { consumer: consumer.clone(), id, sequence, sent: now };
+                    Requester::Worker { consumer: consumer.to_owned(), id, sequence, sent: now };
             }
         }
         let body = match answer {
-            Answer::Ack | Answer::AckSync => "+ACK",
+            Answer::Ack | Answer::AckSync | Answer::AckLate => "+ACK",
             Answer::Nak => "-NAK",
             Answer::NakWithDelay => r#"-NAK {"delay": 700000000}"#,
             Answer::InProgress => "+WPI",
             Answer::Term => "+TERM",
-            Answer::Ignore => return Ok(()),
+            Answer::Ignore => return,
         };
-        self.send(server, Account::Application, Message::new(&message.reply, body), requester);
-        Ok(())
+        self.send(server, Account::Application, Message::new(&reply, body), requester);
     }
 }

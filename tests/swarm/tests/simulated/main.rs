@@ -14,8 +14,8 @@ use swarm::{KnownDefect, Program, Tally, Violation, generate, shrink};
 /// The runs that the shrinker may use for one failure, unless `SHRINK` says otherwise.
 const SHRINK_RUNS: usize = 400;
 
-/// The usual seeds leave about 60% of the verdicts uncertain. The margin allows for other timings.
-const MAX_UNCERTAIN_PERCENT: u64 = 75;
+/// The usual seeds leave about 45% of the verdicts uncertain. The margin allows for other timings.
+const MAX_UNCERTAIN_PERCENT: u64 = 60;
 
 /// Returns the outcome of a program, and its log.
 fn simulate(program: &Program, tally: &mut Tally) -> (Result<(), Violation>, String) {

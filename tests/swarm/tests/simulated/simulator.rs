@@ -19,6 +19,8 @@ use swarm::{
 };
 
 const ACCOUNT: &str = "A";
+/// Where a missing directory is kept meanwhile.
+const UNMOUNTED: &str = "/unmounted";
 const USUAL_JOB: Duration = Duration::from_millis(4);
 /// A real server has a new id after each start.
 const ID_SUFFIXES: [&str; 8] = ["", "a", "b", "c", "d", "e", "f", "g"];
@@ -32,6 +34,8 @@ pub struct Simulator {
     observers: BTreeMap<usize, Subscription>,
     /// The disk from which each stream's directory can be put back.
     copies: BTreeMap<String, SimDisk>,
+    /// The `stream` and `choice` of each server's latest fault.
+    targets: BTreeMap<usize, (String, u64)>,
 }
 
 fn cluster_settings(setup: &Setup) -> Settings {
@@ -125,6 +129,7 @@ impl Simulator {
             faults: BTreeMap::new(),
             observers: BTreeMap::new(),
             copies: BTreeMap::new(),
+            targets: BTreeMap::new(),
         }
     }
 
@@ -200,6 +205,25 @@ impl Simulator {
                 disk.flip_bit(path, choice as usize / 8 % length.max(1), choice as u8 % 8);
             }
         }
+        disk.sync_all();
+    }
+
+    fn unmount(&mut self, server: usize, stream: &str) {
+        let (disk, dir) = (self.cluster.synced_disk(server), stream_dir(stream).join("msgs"));
+        if disk.exists(&dir) {
+            disk.rename(&dir, Path::new(UNMOUNTED)).expect("the disk works");
+            disk.sync_all();
+        }
+    }
+
+    /// Returns a missing directory, unless its stream was deleted or has a new directory.
+    fn mount(&mut self, server: usize, stream: &str) {
+        let (disk, dir) = (self.cluster.disk(server), stream_dir(stream).join("msgs"));
+        let away = Path::new(UNMOUNTED);
+        if disk.exists(away) && disk.exists(&stream_dir(stream)) && !disk.exists(&dir) {
+            disk.rename(away, &dir).expect("the disk works");
+        }
+        disk::remove_dir_if_exists(disk, away).expect("the disk works");
         disk.sync_all();
     }
 
@@ -287,6 +311,7 @@ impl Deployment for Simulator {
         // What clients have published is routed by the subscriptions from before the fault.
         self.cluster.run_for(Duration::ZERO);
         self.faults.insert(server, fault);
+        self.targets.insert(server, (stream.to_owned(), choice));
         let link = self.link(server);
         match fault {
             Fault::Stop => self.stop(server),
@@ -311,6 +336,7 @@ impl Deployment for Simulator {
             }
             Fault::FullDisk => self.cluster.disk(server).fill_up(),
             Fault::ReadError => self.cluster.disk(server).deny(stream_dir(stream).join("msgs")),
+            Fault::MissingDirectory => self.unmount(server, stream),
             Fault::Observer => {
                 let observer = self.subscribe(server, Account::System, ">");
                 self.observers.insert(server, observer);
@@ -342,11 +368,15 @@ impl Deployment for Simulator {
 
     fn end_fault(&mut self, server: usize, fault: Fault) {
         self.faults.remove(&server);
+        let (stream, choice) = self.targets.remove(&server).expect("the fault has begun");
         let link = self.link(server);
         match fault {
             Fault::LameDuck => self.stop(server),
             Fault::PowerLossInWrite if self.cluster.runs(server) => self.kill(server, true),
+            // The server reads its connections in any order.
+            Fault::Pause if choice % 2 == 1 => self.cluster.resume_with_clients_first(server),
             Fault::Pause => self.cluster.resume(server),
+            Fault::MissingDirectory => self.mount(server, &stream),
             Fault::Isolate => self.cluster.cut_off(server, false),
             Fault::CutLink => _ = self.cluster.transit().cuts.remove(&link),
             Fault::LoseMessages => self.cluster.transit().loss = 0,
@@ -415,6 +445,13 @@ impl Deployment for Simulator {
             }
         });
         content
+    }
+
+    fn consumer_infos(&mut self, server: usize, stream: &str) -> Vec<Value> {
+        let jsz = self.cluster.jsz(server);
+        let streams = jsz["stream_detail"].as_array().into_iter().flatten();
+        let details = streams.filter(|it| it["name"] == stream);
+        details.filter_map(|it| it["consumer_detail"].as_array()).flatten().cloned().collect()
     }
 
     fn asset_files(&mut self, server: usize) -> Vec<String> {
