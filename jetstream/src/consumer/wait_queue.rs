@@ -225,9 +225,16 @@ impl WaitingQueue {
         self.no_wait = self.no_wait.saturating_sub(u32::from(no_wait));
         self.size = self.size.saturating_sub(removed.map_or(0, WaitingRequest::size));
         if self.requests.is_empty() {
-            // An idle consumer holds no memory for requests.
-            self.requests = VecDeque::new();
             self.deadline = None;
+        }
+        self.release_spare_room();
+    }
+
+    /// An idle consumer holds no memory for requests, and the working memory counts no empty slots.
+    fn release_spare_room(&mut self) {
+        let len = self.requests.len();
+        if len == 0 || self.requests.capacity() > 4 * len.max(16) {
+            self.requests.shrink_to(2 * len);
         }
     }
 
@@ -271,9 +278,7 @@ impl WaitingQueue {
         self.size = self.requests.iter().map(WaitingRequest::size).fold(0, u32::saturating_add);
         self.no_wait = self.requests.iter().map(|request| u32::from(request.no_wait)).sum();
         self.deadline = self.requests.iter().filter_map(WaitingRequest::deadline).min();
-        if self.requests.is_empty() {
-            self.requests = VecDeque::new();
-        }
+        self.release_spare_room();
     }
 
     /// Drops the requests that `tag`'s owner, or an earlier connection of its client, has sent.

@@ -208,6 +208,10 @@ impl IdLog {
             && let Ok(found) = table.find_entry(hash, |indexed| indexed.position == position)
         {
             found.remove();
+            // The working memory counts ids, and not the room that a table once needed.
+            if table.capacity() > 8 * table.len().max(8) {
+                table.shrink_to(2 * table.len(), |indexed| indexed.hash);
+            }
         }
     }
 

@@ -135,10 +135,12 @@ pub(super) fn may_publish_reply(origin: &Origin<'_>, reply: &[u8]) -> bool {
 }
 
 /// Checks a request that `import` carries to `subject`: a consumer may publish dead letters only where
-/// the requester could publish too.
+/// the requester could publish too. `is_chained` says that the request has come through another import,
+/// so that the imports of `importer` are not those of the requester.
 pub(super) fn check_dead_letters(
     import: &ServiceImport,
     importer: &Account,
+    is_chained: bool,
     origin: &Origin<'_>,
     subject: &[u8],
     message: &Message<'_>,
@@ -151,7 +153,7 @@ pub(super) fn check_dead_letters(
         // An account that may update the exporter's streams could have them republish anywhere.
         let account_may = importer.id == import.exporter.id
             || is_subset_match(b"$JS.API.STREAM.UPDATE.*", &import.to)
-            || imports_service(importer, &import.exporter, to);
+            || (!is_chained && imports_service(importer, &import.exporter, to));
         let permissions = origin.client.and_then(|client| client.permissions());
         account_may && permissions.is_none_or(|permissions| permissions.may_publish(to))
     };

@@ -198,7 +198,10 @@ impl Fanout {
         let target = import.target(message.routed_by());
         let subject = self.mapped(exporter, &target).unwrap_or(target);
 
-        if let Err(refusal) = check_dead_letters(import, &importer, origin, &subject, message) {
+        let is_chained = !self.hops.is_empty();
+        if let Err(refusal) =
+            check_dead_letters(import, &importer, is_chained, origin, &subject, message)
+        {
             exporter.intervene(Intervention::ForeignDeadLetters, &subject);
             return self.refuse_request(stager, &importer, &refusal, message.reply);
         }
