@@ -2,7 +2,7 @@
 
 use super::imported_inbox::ImportedInbox;
 use super::pull_request::PullRequest;
-use super::pull_tag::{PullTag, REPLACES, RESENT, has_flag, tagged};
+use super::pull_tag::{PROBES, PullTag, REPLACES, RESENT, WITHDRAWN, has_flag, tagged};
 use super::wait_queue::{Served, WaitingRequest};
 use super::{Consumer, ConsumerEffect, Mode, Pull, ReplyInterest, Turn, Unserved};
 use crate::config::PriorityPolicy;
@@ -93,6 +93,11 @@ impl Consumer {
 
         self.check_request(&request)?;
         self.check_group(&request, header, turn.now)?;
+        if tag.is_some() && has_flag(header, PROBES) {
+            let status = counts(&format!("409 {WITHDRAWN}"), request.batch, request.max_bytes);
+            self.send_status(Bytes::copy_from_slice(reply), tagged(status, tag));
+            return Ok(());
+        }
         self.make_room(turn);
         if request.no_wait {
             self.check_no_wait(turn, &request)?;

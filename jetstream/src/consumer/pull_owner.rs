@@ -9,9 +9,10 @@
 //! * the subscriptions that receive the request have changed;
 //! * a heartbeat is missing, or the status that ends an expired request.
 //!
-//! A resent request [replaces](super::pull_tag) the earlier requests of the same subscription, so a
-//! needless repetition does no harm. The reply subject stays that of the client, because
-//! permissions and imports on the way may allow no other subject.
+//! A request that only seems lost may have deliveries on their way. So a repetition has
+//! [two steps](super::pull_tag). First the consumer drops the subscription's requests, and confirms
+//! that after its last delivery. Then the owner sends what is left. The reply subject stays that of
+//! the client, because permissions and imports on the way may allow no other subject.
 //!
 //! Invariant: the client gets at most one final status for a request to one of our consumers.
 
@@ -19,7 +20,7 @@ use super::delivery::PIN_ID;
 use super::priority::{PIN_TIME_LEFT, pin_time_left};
 use super::pull::counts;
 use super::pull_request::PullRequest;
-use super::pull_tag::{PULL_OWNER, PullTag, REPLACES, RESENT};
+use super::pull_tag::{PROBES, PULL_OWNER, PullTag, REPLACES, RESENT, WITHDRAWN};
 use crate::headers;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -153,6 +154,17 @@ struct OpenReply {
     requests: VecDeque<OpenRequest>,
 }
 
+/// How far a repetition has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Repetition {
+    /// A consumer may hold or have served requests, so the counts may be too high.
+    NotBegun,
+    /// The first step was the last transmission.
+    Probing,
+    /// The consumer has answered the first step, and has got no request since.
+    Counted,
+}
+
 /// The pinned client that a former leader has named.
 struct Pin {
     id: String,
@@ -184,6 +196,7 @@ pub struct PullOwner {
     /// When the consumer last sent a message or a heartbeat.
     served_at: Option<Duration>,
     resend_at: Option<Duration>,
+    repetition: Repetition,
     /// When the open requests were last resent.
     resent_at: Option<Duration>,
     /// Somebody has taken the last transmission.
@@ -209,6 +222,7 @@ impl PullOwner {
             silent_since: Duration::ZERO,
             served_at: None,
             resend_at: None,
+            repetition: Repetition::NotBegun,
             resent_at: None,
             is_taken: true,
             pin: None,
@@ -274,6 +288,7 @@ impl PullOwner {
             self.resend_by(now + RESEND_DELAY);
             return PullAction::Defer;
         }
+        self.repetition = Repetition::NotBegun;
         let mut header = pull.header.to_vec();
         let value = if replaces { format!("{tag} {REPLACES}") } else { tag.to_string() };
         headers::append(&mut header, PULL_OWNER, &value);
@@ -342,6 +357,13 @@ impl PullOwner {
             return StatusAction::Withhold;
         }
         let position = self.position(reply);
+        if tag.is_some() && status.description == WITHDRAWN.as_bytes() {
+            if self.repetition == Repetition::Probing {
+                self.repetition = Repetition::Counted;
+            }
+            self.resend_by(now);
+            return StatusAction::Withhold;
+        }
         if is_interruption && (tag.is_some() || position.is_some()) {
             self.resend_by(now + RESEND_DELAY);
             return StatusAction::Withhold;
@@ -410,6 +432,10 @@ impl PullOwner {
         self.must_replace = true;
         self.resend_at = None;
         self.resent_at = Some(now);
+        self.repetition = match self.repetition {
+            Repetition::Counted => Repetition::NotBegun,
+            Repetition::NotBegun | Repetition::Probing => Repetition::Probing,
+        };
 
         // A client that is about to miss its heartbeats pulls again for that reason. A status
         // would make it pull twice.
@@ -499,10 +525,11 @@ impl PullOwner {
         open.number = tag.number;
 
         let mut header = open.header.to_vec();
+        let step = if self.repetition == Repetition::Probing { PROBES } else { RESENT };
         let value = if std::mem::take(&mut self.must_replace) {
-            format!("{tag} {REPLACES} {RESENT}")
+            format!("{tag} {REPLACES} {step}")
         } else {
-            format!("{tag} {RESENT}")
+            format!("{tag} {step}")
         };
         headers::append(&mut header, PULL_OWNER, &value);
         if let Some(pin) = self.pin.as_ref().filter(|pin| now < pin.until) {

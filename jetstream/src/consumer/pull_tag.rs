@@ -2,7 +2,7 @@
 //! the request.
 //!
 //! ```text
-//! request:  Nats-Pull-Owner: <inbox>.<number> [replaces] [resent]
+//! request:  Nats-Pull-Owner: <inbox>.<number> [replaces] [probes | resent]
 //! status:   Nats-Pull-Owner: <inbox>.<number>
 //! ```
 //!
@@ -15,6 +15,11 @@ use std::fmt;
 pub const PULL_OWNER: &str = "Nats-Pull-Owner";
 /// The consumer drops all waiting requests of the same inbox.
 pub(super) const REPLACES: &str = "replaces";
+/// The consumer does not serve the request, but answers with [`WITHDRAWN`]. That status follows all
+/// earlier deliveries, so the owner then knows exactly what is left. A Go server serves the request.
+pub(super) const PROBES: &str = "probes";
+/// The description in the status 409 that answers [`PROBES`].
+pub(super) const WITHDRAWN: &str = "Request Withdrawn";
 /// The request is the rest of an earlier request. The consumer sends its first heartbeat at once.
 pub(super) const RESENT: &str = "resent";
 
@@ -48,7 +53,7 @@ impl fmt::Display for PullTag {
     }
 }
 
-/// Whether the header block of a request has [`REPLACES`] or [`RESENT`] after its tag.
+/// Whether the header block of a request has a flag, such as [`REPLACES`], after its tag.
 pub(super) fn has_flag(header: &[u8], flag: &str) -> bool {
     words(header).any(|word| word == flag.as_bytes())
 }

@@ -78,9 +78,9 @@ struct Message {
 pub enum Failure {
     /// No leader has been elected.
     NoLeader,
-    /// The consumer's only server is down, and will run the consumer again when it is back.
+    /// The consumer's only server is down or out of reach.
     ServerDown,
-    /// The request cannot wait: too many requests do, or the consumer is unknown or will not return.
+    /// The request cannot wait: too many requests do, or the consumer is unknown.
     Unavailable,
     /// The consumer no longer exists.
     Deleted,

@@ -12,7 +12,7 @@ use crate::core::auth::read_permissions::Published;
 use crate::core::delivery::{Fanout, Origin, OwnedMessage};
 use crate::core::peers::pulls::{OwnedPulls, PullInbox, Receivers};
 use crate::core::subscription::Subscription;
-use ::sublist::{Matches, Subscription as _};
+use ::sublist::{Matches, Subscription as _, steps};
 use eventloop::Io;
 use jetstream::consumer::{OwnerEffect, PublishedPull, PullAction, PullOutcome, PullOwner};
 use parser::client::Pub;
@@ -20,8 +20,12 @@ use parser::encode;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The subscriptions that one timer serves. The others follow in the next tick.
-const MAX_SERVED: usize = 256;
+/// The subscriptions that one timer serves, if its turn lasts that long. The others follow in the
+/// next tick.
+const MAX_SERVED: usize = 1_024;
+/// The most [steps](::sublist::steps) for one lookup of a request's receivers; an ordinary lookup takes
+/// a few dozen. Lookups are repeated while the client is idle, so a costly request has no owner.
+const MAX_LOOKUP_STEPS: usize = 512;
 
 impl Client {
     /// Publishes an admitted pull request through its owner. Returns `false` if the request has no
@@ -40,8 +44,8 @@ impl Client {
             return false;
         }
         let Some(sub) = in_turn(io, || self.only_own_subscription(p.reply)) else { return false };
-        let receivers = in_turn(io, || Receivers::of(&self.account, p.subject));
-        let is_local = receivers.is_local;
+        let receivers = self.look_up_receivers(io, p.subject);
+        let is_local = receivers.as_ref().is_some_and(|found| found.is_local);
 
         let pull = PublishedPull {
             subject: p.subject,
@@ -57,10 +61,10 @@ impl Client {
             });
             let has_room = pulls.has_room();
             let (action, deadline) = pulls.change(&sub, |inbox, now| {
-                if !has_room {
-                    inbox.owner.disable();
+                match receivers {
+                    Some(receivers) if has_room => inbox.set_receivers(receivers, now),
+                    _ => inbox.owner.disable(),
                 }
-                inbox.set_receivers(receivers, now);
                 (inbox.owner.pull(pull, now), inbox.deadline())
             })?;
             arm_timer(pulls, io, deadline);
@@ -103,6 +107,9 @@ impl Client {
         fanout.trace = self.shared.server.log.trace_enabled();
         for (sub, subject) in due {
             self.serve_owner(fanout, io, &sub, &subject);
+            if !io.within_budget() {
+                break;
+            }
         }
         self.count_traffic(fanout, &TrafficBatch::default(), batch, io.stager.wall_nanos);
         self.arm_pulls_timer(io);
@@ -142,6 +149,13 @@ impl Client {
         own.next().is_none().then(|| first.clone())
     }
 
+    /// Returns `None` if the lookup takes more than [`MAX_LOOKUP_STEPS`].
+    fn look_up_receivers(&self, io: &mut Io<'_>, subject: &[u8]) -> Option<Receivers> {
+        let (spent, receivers) = steps::of(|| Receivers::of(&self.account, subject));
+        io.stager.charge(spent);
+        (spent <= MAX_LOOKUP_STEPS).then_some(receivers)
+    }
+
     fn serve_owner(
         &mut self,
         fanout: &mut Fanout,
@@ -152,7 +166,9 @@ impl Client {
         if sub.is_closed() {
             return self.shared.with_pulls(|pulls| pulls.remove(sub));
         }
-        let receivers = in_turn(io, || Receivers::of(&self.account, subject));
+        let Some(receivers) = self.look_up_receivers(io, subject) else {
+            return self.tell_client(io, sub, |owner, _, _| owner.disable());
+        };
         let is_local = receivers.is_local;
         let mut effects = Vec::new();
         self.shared.with_pulls(|pulls| {

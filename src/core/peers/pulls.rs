@@ -31,8 +31,8 @@ pub(crate) struct PullInbox {
     pub(crate) subscription: Arc<Subscription>,
     pub(crate) owner: PullOwner,
     receivers: Receivers,
-    /// When `receivers` was last looked up.
-    looked_up_at: Duration,
+    /// When `receivers` is looked up next.
+    lookup_due: Duration,
 }
 
 /// The subscriptions through which a pull request leaves for its consumer.
@@ -72,7 +72,7 @@ impl OwnedPulls {
             subscription: subscription.clone(),
             owner: create(),
             receivers: Receivers::default(),
-            looked_up_at: Duration::ZERO,
+            lookup_due: Duration::ZERO,
         });
     }
 
@@ -106,8 +106,7 @@ impl OwnedPulls {
 impl PullInbox {
     /// When the owner is due, or the next lookup of the receivers.
     pub(crate) fn deadline(&self) -> Duration {
-        let lookup = self.looked_up_at + RECEIVERS_INTERVAL;
-        self.owner.deadline().map_or(lookup, |due| due.min(lookup))
+        self.owner.deadline().map_or(self.lookup_due, |due| due.min(self.lookup_due))
     }
 
     /// Records the current receivers, and tells the owner if open requests may be lost.
@@ -116,7 +115,10 @@ impl PullInbox {
             self.owner.receivers_changed(change, now);
         }
         self.receivers = receivers;
-        self.looked_up_at = now;
+
+        // All inboxes of a connection are due together, so that one timer serves them.
+        let late_nanos = now.as_nanos() % RECEIVERS_INTERVAL.as_nanos();
+        self.lookup_due = now + RECEIVERS_INTERVAL - Duration::from_nanos(late_nanos as u64);
     }
 }
 

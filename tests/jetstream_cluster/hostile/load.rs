@@ -104,3 +104,24 @@ fn a_hostile_tenant_with_costly_subscriptions_delays_only_itself() {
         assert!(resident < MAX_RESIDENT_BYTES, "{name}: the server takes {resident} bytes");
     }
 }
+
+/// The owners of pull requests looked up their receivers twice a second, whatever that cost, and the
+/// reactor served nobody else.
+#[test]
+fn a_pull_request_whose_subject_is_costly_to_match_has_no_owner() {
+    let server = Server::start(
+        &format!("leafnodes {{ listen: \"127.0.0.1:-1\" }}\n{ACCOUNTS}")
+            .replace("jetstream: enabled, ", ""),
+    );
+    let [mut tenant, mut receiver] = ["a", "a"].map(|user| Client::connect(server.address(), user));
+    subscribe_overlapping(&mut receiver);
+    receiver.subscribe("r.>");
+
+    for (inbox, prefix, is_owned) in
+        [("cheap", "r".to_owned(), true), ("costly", format!("r.{}a", "a.".repeat(246)), false)]
+    {
+        tenant.subscribe(inbox);
+        tenant.send(&format!("{prefix}.CONSUMER.MSG.NEXT.S.c"), inbox, &[], b"1");
+        assert_eq!(receiver.next_message().header.contains("Nats-Pull-Owner"), is_owned);
+    }
+}

@@ -12,7 +12,6 @@
 //! Invariant: a request is forwarded or ended, once. Those of a consumer are forwarded in
 //! order, and those of an account take at most [`MAX_BYTES`].
 
-use super::watchers::is_watcher_on;
 use crate::meta::Change;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::Asset;
@@ -284,12 +283,8 @@ fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure>
     let (group, _) = cx.meta.assigned_group(consumer, cx.nodes).ok_or(Failure::Deleted)?;
     // A server in lame duck mode counts as offline, but is just moving its watchers.
     let runs = |peer| cx.nodes.is_online(peer) || cx.has_extensions(peer);
-    if group.is_replicated() || group.peers.iter().any(|peer| runs(*peer)) {
-        return Err(Failure::NoLeader);
-    }
-    // The client of a watcher can go on with a new consumer, so it should not wait.
-    let is_watcher = group.peers.iter().any(|peer| is_watcher_on(*peer, assigned));
-    Err(if is_watcher { Failure::Unavailable } else { Failure::ServerDown })
+    let is_down = !group.is_replicated() && !group.peers.iter().any(|peer| runs(*peer));
+    Err(if is_down { Failure::ServerDown } else { Failure::NoLeader })
 }
 
 #[cfg(test)]

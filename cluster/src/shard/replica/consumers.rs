@@ -634,12 +634,15 @@ mod tests {
         let first = cluster.fetch("c", 1).pop().expect("a message");
         let leader = cluster.consumer_leader();
         cluster.cut_off(leader, true);
-        let inbox = cluster.pull_at(leader, "c", "alone", json!({ "batch": 1 }));
+        let inbox = cluster.pull_at(leader, "c", "alone", json!({ "batch": 1, "expires": SECOND }));
         cluster.publish(leader, &text(&first.reply), "alone", "", "+ACK");
         cluster.seconds(25);
         let last_seen: Vec<String> =
             cluster.take(inbox).iter().map(|message| text(&message.header)).collect();
-        assert_eq!(last_seen, ["NATS/1.0 409 Leadership Change\r\n\r\n"]);
+        assert!(
+            matches!(&last_seen[..], [only] if only.starts_with("NATS/1.0 408")),
+            "{last_seen:?}"
+        );
         cluster.cut_off(leader, false);
         cluster.seconds(40);
         assert_eq!(cluster.consume("c", 2), numbers(0..2));

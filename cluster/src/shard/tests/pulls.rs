@@ -131,6 +131,24 @@ fn a_request_ends_once_although_two_leaders_have_held_it() {
     assert_eq!(statuses, [format!("NATS/1.0 408 Request Timeout\r\n{counts}")]);
 }
 
+/// The heartbeats waited behind the deliveries, so the owner sent the request again.
+#[test]
+fn a_request_whose_deliveries_are_slow_to_commit_is_served_once() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.hand_over("S.c", 1);
+    cluster.fill(0..9);
+    cluster.mute(&["$NRG.AE.C-"]);
+    let pull = json!({ "batch": 4, "expires": 20 * SECOND, "idle_heartbeat": SECOND / 10 });
+    let inbox = cluster.pull_at(0, "c", "worker", pull);
+    cluster.run_for(Duration::from_millis(1_300));
+    assert_eq!(received(&mut cluster, inbox), [""; 0]);
+
+    cluster.mute(&[]);
+    cluster.seconds(5);
+    assert_eq!(received(&mut cluster, inbox), numbers(0..4));
+}
+
 /// A Go server would answer the client's next request with "no responders".
 #[test]
 fn the_client_of_a_go_server_is_told_once_and_only_when_the_next_leader_listens() {
@@ -172,5 +190,5 @@ fn a_consumer_whose_only_server_is_killed_delivers_nothing_again() {
 
     cluster.kill(host, false);
     cluster.seconds(30);
-    assert_eq!(received(&mut cluster, inbox), ["503"]);
+    assert_eq!(received(&mut cluster, inbox), [""; 0]);
 }

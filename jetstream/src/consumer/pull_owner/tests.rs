@@ -79,7 +79,7 @@ fn the_rest_of_an_interrupted_request_replaces_the_request() {
 
     let (requests, statuses) = bench.run();
     let [(header, rest)] = &requests[..] else { panic!("{requests:?}") };
-    assert!(statuses.is_empty() && has_flag(header, REPLACES) && has_flag(header, RESENT));
+    assert!(statuses.is_empty() && has_flag(header, REPLACES) && has_flag(header, PROBES));
     assert_eq!((rest.batch, rest.max_bytes, rest.expires), (3, 80, Some(19_990_000_000)));
 
     // The former leader's late statuses concern a request that no longer exists.
@@ -101,6 +101,27 @@ fn a_resent_request_stays_valid_however_little_time_it_has_left() {
         bench.now = Duration::from_millis(waited);
         bench.status(LEADERSHIP_CHANGE, &first);
         assert_eq!(bench.run().0[0].1.heartbeat.as_millis(), heartbeat);
+    }
+}
+
+/// A request whose deliveries were waiting for their commit was served twice.
+#[test]
+fn the_rest_of_a_request_is_counted_after_the_consumer_has_withdrawn_the_request() {
+    for pulls_meanwhile in [false, true] {
+        let mut bench = Bench::new();
+        bench.pull(&continuous(40));
+        let (probes, _) = bench.run();
+        assert!(has_flag(&probes[0].0, PROBES));
+
+        bench.deliver(30, 1);
+        if pulls_meanwhile {
+            bench.pull(&continuous(5));
+        }
+        let withdrawn = counts("409 Request Withdrawn", 40, 0);
+        assert_eq!(bench.status(&withdrawn, &probes[0].0), StatusAction::Withhold);
+        let (requests, _) = bench.run();
+        assert_eq!(requests[0].1.batch, 10);
+        assert_eq!(has_flag(&requests[0].0, RESENT), !pulls_meanwhile);
     }
 }
 

@@ -360,14 +360,22 @@ const WITH_HEARTBEATS: &str = r#"{"batch":5,"expires":600000000000,"idle_heartbe
 #[test]
 fn a_resent_request_replaces_only_the_requests_of_its_inbox_and_gets_a_heartbeat() {
     let mut fixture = Fixture::new(pull(|_| {}));
-    let owners = [("old", "a.1"), ("other", "b.1"), ("new", "a.2 replaces resent")];
+    let owners = [
+        ("old", "a.1"),
+        ("other", "b.1"),
+        ("probe", "a.2 replaces probes"),
+        ("new", "a.3 replaces resent"),
+    ];
     for (reply, value) in owners {
         let header = format!("NATS/1.0\r\nNats-Pull-Owner: {value}\r\n\r\n");
         fixture.turn(|consumer, turn| {
             consumer.pull(turn, reply.as_bytes(), header.as_bytes(), WITH_HEARTBEATS.as_bytes());
         });
     }
-    assert_eq!(fixture.take_statuses(), [status("new", "100 Idle Heartbeat")]);
+    assert_eq!(
+        fixture.take_statuses(),
+        [status("probe", "409 Request Withdrawn"), status("new", "100 Idle Heartbeat")]
+    );
     fixture.publish_many(2);
     assert_eq!(Vec::from_iter(fixture.take_got().into_iter().map(|it| it.to)), ["other", "new"]);
 }
