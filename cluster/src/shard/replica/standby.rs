@@ -458,7 +458,7 @@ mod tests {
             });
             let failed: Vec<_> =
                 replies.iter().filter(|it| !it.starts_with(r#"{"stream""#)).collect();
-            assert!(failed.is_empty() && replies.len() >= 320, "seed {seed}: {failed:?}");
+            assert!(failed.is_empty() && replies.len() == 320, "seed {seed}: {failed:?}");
             assert_ne!(cluster.leading("S"), leader);
             let content = cluster.content("S");
             (0..4).for_each(|server| assert_eq!(stored_from(&content, server), numbers(0..80)));

@@ -2,8 +2,8 @@
 //!
 //! A publish that reaches a former leader gets no reply, and its client waits for seconds. So the
 //! leader first has its successor [stand by](super::standby), and takes what is in transit to the
-//! leader alone. Then it unsubscribes, proposes what it has queued, and steps down. Its successor
-//! answers the proposals.
+//! leader alone. Then it unsubscribes, answers what it has queued, and steps down. Its successor
+//! answers the proposals that are left.
 //!
 //! A Go server does not stand by. The leader then retracts its subjects from the other servers, and
 //! a later publish finds no responder, which its client learns at once.
@@ -22,7 +22,7 @@ use super::standby;
 use super::streams::{StreamReplica, StreamReplicas};
 use crate::meta::group::peer_of;
 use crate::raft::Time;
-use crate::raft::types::PeerId;
+use crate::raft::types::{Index, PeerId};
 use crate::shard::ClusterContext;
 use crate::shard::api::interest_barrier;
 use jetstream::shard::{GroupId, Target};
@@ -83,6 +83,9 @@ enum Phase {
     Listening(Time),
     /// The leader proposes what it has queued.
     Unsubscribed,
+    /// The leader applies its log up to this entry, and so answers its last publishes itself. No
+    /// other server can acknowledge a publish that has come through a stream import.
+    Applying(Index),
 }
 
 /// The streams of a shard that are about to step down; see the module.
@@ -138,7 +141,8 @@ fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
     let probing = Phase::Probing(cx.work.stream_drains.next_probe);
 
     let phase = match (phase, successor) {
-        (Phase::Probing(_) | Phase::Listening(_) | Phase::Unsubscribed, _) => return,
+        (Phase::Probing(_) | Phase::Listening(_), _) => return,
+        (Phase::Unsubscribed | Phase::Applying(_), _) => return,
         (Phase::Asking, _) if may_wait => return,
         // The publishes from this leader's own election must come first.
         (Phase::Unasked, Some(_)) if may_wait && cx.work.standbys.is_holding(stream) => return,
@@ -187,17 +191,36 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let Some(drain) = cx.work.stream_drains.by_group.get_mut(&replica.id()) else { continue };
         let stream = replica.stream();
         let age = cx.time.saturating_sub(drain.since);
+        let has_standby = cx.work.standbys.is_recording(stream);
         // What the inbox has from before the successor's subscription would get no reply.
-        let has_unread =
-            cx.work.standbys.is_recording(stream) && cx.out.unread_bytes(replica.account()) > 0;
+        let has_unread = has_standby && cx.out.unread_bytes(replica.account()) > 0;
         let is_empty = !has_unread
             && cx.engine.can_apply(stream)
             && cx.engine.stream(stream).is_none_or(|it| it.queued_bytes() == 0);
         if drain.advance(unanswered, now) {
             cx.with_stream(stream, |it, cx| it.take_publishes(false, cx));
-        } else if drain.phase == Phase::Unsubscribed && (is_empty || MAX_DRAIN <= age) {
-            end(replica, cx);
+            continue;
         }
+
+        let phase = drain.phase;
+        let applied = cx.groups.raft(replica.id()).map(|raft| raft.progress().1);
+        let is_late = MAX_DRAIN <= age;
+        match phase {
+            Phase::Unsubscribed if is_empty && has_standby && !is_late => await_log(replica, cx),
+            Phase::Unsubscribed if is_empty || is_late => end(replica, cx),
+            Phase::Applying(last) if applied >= Some(last) || is_late => end(replica, cx),
+            _ => {}
+        }
+    }
+}
+
+/// Proposes the last publishes, and begins [`Phase::Applying`]. Without a successor that stands by,
+/// that wait would only fail more publishes.
+fn await_log(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
+    replica.propose(None, cx);
+    let last = cx.groups.raft(replica.id()).map(|raft| raft.last().index).unwrap_or_default();
+    if let Some(drain) = cx.work.stream_drains.by_group.get_mut(&replica.id()) {
+        drain.phase = Phase::Applying(last);
     }
 }
 
