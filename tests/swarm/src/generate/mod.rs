@@ -113,6 +113,9 @@ pub fn generate(seed: u64) -> Program {
         for _ in 0..10 + generator.below(16) {
             generator.pick(&operations)(&mut generator);
         }
+        if !generator.faults.is_empty() && generator.one_in(if is_cluster { 8 } else { 2 }) {
+            generator.restart_at_rest();
+        }
     }
     Program { setup, steps: generator.steps }
 }
@@ -310,7 +313,7 @@ impl Generator {
     /// The `mirror` of a stream, or one of its `sources`.
     fn origin(&mut self, name: &str) -> Value {
         match self.below(6) {
-            0 => json!({ "name": name, "filter_subject": "A.x" }),
+            0 | 2 => json!({ "name": name, "filter_subject": "A.x" }),
             1 => json!({ "name": name, "opt_start_time": "2001-01-01T00:00:00Z" }),
             _ => json!({ "name": name }),
         }
@@ -344,7 +347,7 @@ impl Generator {
     }
 
     fn change_retention(&mut self) {
-        let (name, retention) = (self.any_stream(), self.pick(&["interest", "limits"]));
+        let (name, retention) = (self.any_stream(), self.pick(&["interest", "interest", "limits"]));
         self.update(name, json!({ "retention": retention }));
     }
 
@@ -469,6 +472,10 @@ impl Generator {
         if !self.enabled(vocabulary::DELIVERY).is_empty() && !self.one_in(3) {
             config.extend(self.one_setting(vocabulary::DELIVERY, stream));
         }
+        if self.has("failing jobs", 3) && self.one_in(2) {
+            config.insert("max_deliver".into(), 2.into());
+            config.remove("backoff");
+        }
         // Most often, leave out what the server would refuse.
         let retention = self.streams[stream]["retention"].clone();
         if !retention.is_null() && !self.one_in(8) {
@@ -530,7 +537,7 @@ impl Generator {
     }
 
     fn work(&mut self, consumer: String) {
-        let repeats_answers = self.one_in(3);
+        let repeats_answers = self.one_in(3) || (self.has("failing jobs", 3) && !self.one_in(3));
         let mut answers = vec![Answer::AckSync];
         if self.has("failing jobs", 3) {
             answers =
@@ -621,13 +628,21 @@ impl Generator {
         if config["allow_msg_schedules"] == true && self.one_in(3) {
             publish.schedule = self.pick(&[1_000, 6_000]);
             publish.count = publish.count.min(3);
-        } else if config["allow_msg_schedules"] == true && self.one_in(5) {
-            publish.cancels = true;
-            publish.count = 1;
         }
         self.last_subject = Some(publish.subject.clone());
+        let cancellation = Publish {
+            subject: publish.subject.clone(),
+            count: 1,
+            cancels: true,
+            ..Publish::default()
+        };
+        let is_cancelled = publish.schedule > 0 && self.one_in(3);
         self.steps.push(Step::Publish(publish));
         self.read_back();
+        if is_cancelled {
+            let millis = self.pick(&[200, 200, 1_000]);
+            self.steps.extend([Step::Wait { millis }, Step::Publish(cancellation)]);
+        }
     }
 
     /// Starts a producer that goes on through the steps and faults up to the next check.
@@ -669,6 +684,10 @@ impl Generator {
             millis: self.pick(&[300, 2_000, 4_500, 4_500, 12_000]),
             ..FaultStep::default()
         };
+        // A long pause is like an isolation. After a short one, the former leader still leads.
+        if kind == Pause && fault.millis != 300 {
+            fault.millis = fault.millis.clamp(4_000, 4_500);
+        }
         if stops && self.one_in(2) {
             fault.millis = self.pick(&[0, 300]);
         }
@@ -726,6 +745,13 @@ impl Generator {
         if self.one_in(2) {
             self.publish();
         }
+    }
+
+    /// Restarts all servers once the workers have had time for their work. A check follows.
+    fn restart_at_rest(&mut self) {
+        let (kind, on) = (self.pick(&[Fault::Stop, Fault::Kill]), "all".to_owned());
+        self.steps.push(Step::Wait { millis: 1_000 });
+        self.steps.push(Step::Fault(FaultStep { kind, on, ..FaultStep::default() }));
     }
 
     fn operate(&mut self) {

@@ -138,11 +138,10 @@ impl Ledger {
     }
 
     pub(crate) fn answer_consumer_deletion(&mut self, asset: &str, outcome: Outcome) {
-        let is_standalone = self.is_standalone;
         let configs = &mut self.consumer(asset).configs;
-        // A standalone server does not sync the deletion of a consumer that expires by itself.
-        if !is_standalone || outcome == Outcome::Refused || !configs.ever(|it| it.is_ephemeral) {
-            configs.answer(outcome);
+        configs.answer(outcome);
+        if configs.ever(|it| it.is_ephemeral && !it.is_in_memory) && self.is_standalone {
+            self.add_event("deletion of an ephemeral");
         }
     }
 
@@ -205,6 +204,25 @@ impl Ledger {
             );
         }
         Ok(Some(id))
+    }
+
+    /// Checks the info of a consumer with the ack policy `all`, which was requested after the
+    /// acknowledgement of `sequence` had been confirmed.
+    pub(crate) fn verify_ack_floor(&mut self, asset: &str, sequence: u64, info: &Value) -> Checked {
+        let (stream, _) = asset.split_once('.').expect("STREAM.NAME");
+        let is_disturbed = self.is_disturbed;
+        let consumer = self.consumer(asset);
+        let Some(floor) = info["ack_floor"]["stream_seq"].as_u64() else { return Ok(()) };
+        let is_plain = consumer.requests == 1
+            && consumer.doubted_until.is_none()
+            && consumer.configs.always(|rules| rules.max_deliver == u64::MAX);
+        require!(
+            floor >= sequence || is_disturbed || !is_plain,
+            WrongCount,
+            stream,
+            "{asset} has the ack floor {floor} after it has confirmed sequence {sequence}"
+        );
+        Ok(())
     }
 
     /// Records an acknowledgement or a termination before it is sent.

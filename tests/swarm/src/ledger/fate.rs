@@ -118,6 +118,11 @@ impl<'a> Judge<'a> {
             Arrival::Maybe(reason) => return Fate::MayStay(reason),
             Arrival::Certain(stay) => stay,
         };
+        let has_moved =
+            self.sequence_in(name, id).zip(stay.sequence).is_some_and(|(at, was)| at != was);
+        if has_moved && self.ledger.has_rewound(name) {
+            return Fate::MayStay("it was stored again");
+        }
         match (self.removed(name, id, stay), self.consumed(name, id, stay)) {
             (Removed::Yes(reason), _) | (_, Removed::Yes(reason)) => Fate::MustGo(reason),
             (Removed::Maybe, _) => Fate::MayStay("a request or limit may have removed it"),
@@ -548,10 +553,11 @@ impl<'a> Judge<'a> {
         // A start removes nothing that a consumer in memory has needed. Another consumer may.
         let is_awaited = |consumer: &Consumer| {
             consumer.ended_with_process.is_some_and(|end| stay.until < end)
-                && consumer.requests == 1
                 && consumer.configs.always(|rules| !rules.may_expire)
-                && stream.consumers.len() == 1
-                && stream.configs.seen.len() == 1
+                && stream.consumers.values().all(|it| {
+                    it.requests == 1 && it.ended_with_process == consumer.ended_with_process
+                })
+                && always(Retention::Interest)
                 && !has_copies
         };
         let is_held = readers.iter().any(|(consumer_name, consumer)| {

@@ -114,6 +114,11 @@ enum Requester {
         sequence: u64,
         sent: Time,
     },
+    /// A request for the info of a consumer that has confirmed all messages up to `sequence`.
+    AckFloor {
+        consumer: String,
+        sequence: u64,
+    },
     Nobody,
 }
 
@@ -244,6 +249,19 @@ impl Runner<'_> {
                     {
                         let now = self.now();
                         self.ledger.confirmed(&consumer, id, sequence, sent, now);
+                        if self.configs.get(&consumer).is_some_and(|it| it["ack_policy"] == "all") {
+                            let info =
+                                Message::new(&format!("$JS.API.CONSUMER.INFO.{consumer}"), "");
+                            self.send(
+                                key.0,
+                                key.1,
+                                info,
+                                Requester::AckFloor { consumer, sequence },
+                            );
+                        }
+                    }
+                    Requester::AckFloor { consumer, sequence } => {
+                        self.ledger.verify_ack_floor(&consumer, sequence, &classify(&reply).1)?
                     }
                     Requester::Worker { .. } | Requester::Nobody => {}
                 }

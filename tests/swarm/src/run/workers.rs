@@ -254,7 +254,10 @@ impl Runner<'_> {
 
         let received = Received { server, reply: message.reply.clone(), id, sequence };
         if answer == Answer::AckLate {
-            worker.late_answers.push_back((now + LATE_BY, received));
+            // A second attempt takes less time, so acknowledgements overtake each other.
+            let due = now + if count > 1 { LATE_BY / 6 } else { LATE_BY };
+            let position = worker.late_answers.partition_point(|(other, _)| *other <= due);
+            worker.late_answers.insert(position, (due, received));
         } else {
             self.answer(consumer, received, answer);
         }
