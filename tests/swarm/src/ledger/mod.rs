@@ -273,7 +273,9 @@ impl Ledger {
 
     /// Whether a stream has had exactly one replica since the last check.
     pub(crate) fn is_unreplicated(&self, stream: &str) -> bool {
-        self.streams.get(stream).is_some_and(|it| it.configs.always(|rules| rules.replicas == 1))
+        // A stream that moves is replicated meanwhile.
+        (self.is_standalone || !self.has_moved)
+            && self.streams.get(stream).is_some_and(|it| it.configs.always(|it| it.replicas == 1))
     }
 
     /// The destructive events of a stream and of its origins; of all streams for an empty name.

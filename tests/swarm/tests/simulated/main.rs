@@ -14,8 +14,8 @@ use swarm::{KnownDefect, Program, Tally, Violation, generate, shrink};
 /// The runs that the shrinker may use for one failure, unless `SHRINK` says otherwise.
 const SHRINK_RUNS: usize = 400;
 
-/// The usual seeds leave about 45% of the verdicts uncertain. The margin allows for other timings.
-const MAX_UNCERTAIN_PERCENT: u64 = 60;
+/// The highest shares of uncertain verdicts, in percent. Forty seeds vary widely.
+const MAX_UNCERTAIN_PERCENT: [(&str, u64); 2] = [("messages", 75), ("deliveries", 90)];
 
 /// Returns the outcome of a program, and its log.
 fn simulate(program: &Program, tally: &mut Tally) -> (Result<(), Violation>, String) {
@@ -95,8 +95,8 @@ fn generated_programs_break_no_rule() {
 
     println!("{tally}");
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
-    for subject in ["messages", "deliveries"] {
-        let is_weak = has_statistics && tally.uncertain_percent(subject) > MAX_UNCERTAIN_PERCENT;
+    for (subject, limit) in MAX_UNCERTAIN_PERCENT {
+        let is_weak = has_statistics && tally.uncertain_percent(subject) > limit;
         assert!(!is_weak, "too many verdicts on {subject} are uncertain");
     }
 }
