@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [simulations, fuzz]
+        part: [simulations, processes, fuzz]
     steps:
       - uses: actions/checkout@v4
       - run: .ci/sweep ${{ matrix.part }}

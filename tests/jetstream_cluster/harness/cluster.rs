@@ -605,6 +605,13 @@ impl Cluster {
         })
     }
 
+    /// What all processes of a server have logged.
+    pub fn whole_log(&self, n: usize) -> Vec<String> {
+        let node = &self.nodes[n];
+        let current = node.server.iter().flat_map(Server::log_lines);
+        node.earlier_log.iter().cloned().chain(current).collect()
+    }
+
     /// Waits until the log of a running server has a line with `text`; returns the line.
     #[track_caller]
     pub fn wait_for_log(&self, n: usize, text: &str) -> String {

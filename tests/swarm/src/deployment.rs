@@ -1,5 +1,6 @@
 //! What the swarm needs from the servers under test, whether simulated or real.
 
+use crate::mqtt::MqttPorts;
 use crate::{Fault, Time};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -83,6 +84,14 @@ pub struct Problem {
 pub trait Deployment {
     /// The current time.
     fn now(&self) -> Time;
+    /// Whether any server may be slow at any time, also without a fault.
+    fn has_real_time(&self) -> bool {
+        false
+    }
+    /// The MQTT ports, if the servers have any.
+    fn mqtt(&mut self) -> Option<&mut dyn MqttPorts> {
+        None
+    }
     /// Lets the servers work for a while.
     fn advance(&mut self, duration: Duration);
     /// Adds a line to the log of the run.

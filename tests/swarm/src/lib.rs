@@ -16,15 +16,16 @@ mod deployment;
 mod generate;
 mod known;
 mod ledger;
+pub mod mqtt;
 mod program;
 mod run;
 mod shrink;
 mod violation;
 
 pub use deployment::{Account, Content, Deployment, Message, Problem, StoredMessage, Subscription};
-pub use generate::generate;
+pub use generate::{generate, generate_for_processes};
 pub use known::KnownDefect;
-pub use program::{Fault, Program, Setup};
+pub use program::{Edge, Fault, Program, Setup};
 pub use run::{Tally, run};
 pub use shrink::shrink;
 pub use violation::{Kind, Violation};

@@ -11,6 +11,7 @@
 //! that the subject is known to have had. Every program ends with an implicit `check`. The ledger
 //! is right for any sequence of generated steps, so the shrinker may remove any step or setting.
 
+use crate::mqtt::MqttStep;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -26,12 +27,26 @@ pub struct Program {
     pub(crate) steps: Vec<Step>,
 }
 
+/// How a server without JetStream is connected to the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Edge {
+    /// As a cluster of its own. The other servers must be a cluster too.
+    Gateway,
+    /// As a leafnode of any other server.
+    Leafnode,
+}
+
 /// The number and the configuration of the servers.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Setup {
     /// 1 for a standalone server, or the size of the cluster.
     pub servers: usize,
+    /// More servers, without JetStream, whose numbers begin at `servers`. Only for real processes.
+    pub edges: Vec<Edge>,
+    /// The servers whose clients reach JetStream through imports. Only for real processes.
+    pub importers: Vec<usize>,
     /// Decides what the deployment leaves to chance, such as election timeouts and delays.
     pub seed: u64,
     /// The shards of each server beyond the first.
@@ -123,6 +138,7 @@ pub(crate) enum Step {
     },
     Publish(Publish),
     Work(Work),
+    Mqtt(MqttStep),
     Fault(FaultStep),
     Wait {
         millis: u64,

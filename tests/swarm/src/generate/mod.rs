@@ -8,7 +8,10 @@
 //! The streams have fixed roles, so each message has one path into each stream: `A` and `B` take
 //! publishes, `M` mirrors `A`, `S` sources `A` or `M` and perhaps `B`, and `N` mirrors `S`.
 
+mod processes;
 mod vocabulary;
+
+pub use processes::generate_for_processes;
 
 use crate::program::{Answer, FaultStep, Publish, Step, Work};
 use crate::{Fault, Program, Setup};

@@ -57,6 +57,7 @@ impl Runner<'_> {
             }
         }
 
+        self.check_devices()?;
         let behaviours = self.drain_consumers(&survey)?;
         let (survey, certainty) = self.eventually(|runner| {
             let survey = runner.survey(true)?;
@@ -109,7 +110,10 @@ impl Runner<'_> {
     }
 
     /// Repeats an attempt until the attempt succeeds, or a violation has lasted for too long.
-    fn eventually<T>(&mut self, mut attempt: impl FnMut(&mut Self) -> Checked<T>) -> Checked<T> {
+    pub(super) fn eventually<T>(
+        &mut self,
+        mut attempt: impl FnMut(&mut Self) -> Checked<T>,
+    ) -> Checked<T> {
         let (start, mut pause) = (self.now(), Duration::from_millis(100));
         let mut wrong_since = None;
         loop {

@@ -89,6 +89,11 @@ impl Runner<'_> {
         self.ledger.fault(end);
         self.deployment.begin_fault(server, fault, stream, step.choice);
         self.faults.active.insert(server, (fault, end));
+        self.devices.record_fault(fault);
+        if server >= self.servers {
+            // An edge stores nothing.
+            return;
+        }
         if is_damage {
             self.faults.damaged = Some(server);
         }
@@ -130,6 +135,7 @@ impl Runner<'_> {
         self.deployment.note(&format!("  {fault:?} of s{server} ends"));
         // The end of these faults stops the server, perhaps a little later than planned.
         match fault {
+            _ if server >= self.servers => {}
             Fault::LameDuck => {
                 self.ledger.lose(server, Loss::Memory, "restart", self.deployment.now())
             }

@@ -4,6 +4,7 @@
 //! workers and faults continue in the background, in [`Runner::tick`].
 
 mod check;
+mod devices;
 mod faults;
 mod operator;
 mod producers;
@@ -13,6 +14,7 @@ use crate::ledger::{Ledger, MessageId, Outcome};
 use crate::program::{Step, line};
 use crate::violation::Checked;
 use crate::{Account, Deployment, Kind, Message, Program, Subscription, Time, Violation};
+use devices::Devices;
 use faults::Faults;
 use operator::Archive;
 use producers::Producer;
@@ -37,6 +39,11 @@ impl Tally {
     /// Adds to a count.
     pub fn add(&mut self, name: impl Into<String>, count: u64) {
         *self.0.entry(name.into()).or_default() += count;
+    }
+
+    /// Adds the counts of other runs.
+    pub fn merge(&mut self, other: &Tally) {
+        other.0.iter().for_each(|(name, count)| self.add(name, *count));
     }
 
     /// The sum of the counts whose names begin with `prefix`.
@@ -72,6 +79,8 @@ pub fn run(
         deployment,
         tally,
         servers,
+        edges: program.setup.edges.len(),
+        devices: Devices::new(program),
         ledger: Ledger::new(servers == 1, program.setup.sync_interval),
         tick: BUSY_TICK,
         turn: 0,
@@ -126,6 +135,9 @@ struct Runner<'a> {
     deployment: &'a mut dyn Deployment,
     tally: &'a mut Tally,
     servers: usize,
+    /// The servers without JetStream, which only have clients.
+    edges: usize,
+    devices: Devices,
     ledger: Ledger,
     tick: Duration,
     /// Counts the choices of a server, so that clients use all servers in turn.
@@ -166,6 +178,7 @@ impl Runner<'_> {
             Step::Call { api, request } => self.harmless_call(Account::Application, api, request),
             Step::Admin { api, request } => self.harmless_call(Account::System, api, request),
             Step::Publish(publish) => self.start_producer(publish),
+            Step::Mqtt(step) => self.mqtt_step(step),
             Step::Work(work) => self.set_worker(work),
             Step::Fault(fault) => self.plan_fault(fault),
             Step::Wait { millis } => self.wait(Duration::from_millis(*millis)),
@@ -185,8 +198,13 @@ impl Runner<'_> {
         let until_due = due.map_or(limit, |due| due.saturating_sub(self.now()).max(BUSY_TICK));
         self.deployment.advance(self.tick.min(limit).min(until_due));
         self.tick = IDLE_TICK.min(self.tick * 2);
+        if self.deployment.has_real_time() {
+            // A busy machine delays a server as a short pause does.
+            self.ledger.fault(self.deployment.now());
+        }
 
         let outcome = self.receive_replies().and_then(|()| self.run_workers());
+        let outcome = outcome.and_then(|()| self.run_devices());
         self.has_client_failed |= outcome.is_err();
         outcome?;
         self.run_faults();
@@ -205,7 +223,8 @@ impl Runner<'_> {
     /// The next server that accepts clients.
     fn next_server(&mut self) -> Option<usize> {
         self.turn += 1;
-        let mut servers = (0..self.servers).map(|offset| (self.turn + offset) % self.servers);
+        let count = self.servers + self.edges;
+        let mut servers = (0..count).map(|offset| (self.turn + offset) % count);
         servers.find(|server| self.deployment.accepts_clients(*server))
     }
 
