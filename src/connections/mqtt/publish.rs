@@ -806,10 +806,6 @@ impl Connection {
             // A copy that stayed would be released in place of the next message with this id.
             (UNSTAGED, Ok(_)) => self.complete(io, id, 0),
             (UNSTAGED, Err(failure)) if failure.is_gone() => self.complete(io, id, 0),
-            // A retransmitted packet is already staged.
-            (STAGED, Err(failure)) if failure.is_subject_taken() => {
-                self.acknowledge(io, packet_type::PUBREC, id, 0);
-            }
             (RELEASING, Ok(response)) if response.seq.is_some() => {
                 let received = &mut self.staged.received;
                 let at = received.iter().position(|(packet, _)| *packet == id.get());

@@ -795,7 +795,12 @@ fn respond(
     }
 
     let needs_only_ack = matches!(*what, STORED | STORED_TWICE | RETAINED | CLEARED | STAGED);
-    if !needs_only_ack || !api::is_stored(payload) {
+    // A repeated packet may be staged already. If its PUBREC went through the reactor, later PUBRECs
+    // would overtake it, and the client would release the later messages first.
+    let was_staged = || {
+        *what == STAGED && api::ApiResponse::read(payload).is_err_and(|it| it.is_subject_taken())
+    };
+    if !needs_only_ack || !(api::is_stored(payload) || was_staged()) {
         return notify(&session, Event::Answer { what: *what, id, response: payload.into() });
     }
 
