@@ -94,10 +94,11 @@ fn a_worker_that_reconnects_with_the_same_inbox_has_one_waiting_pull() {
 
     // Each connection stays open, as if its server had not noticed the end yet.
     let pull = br#"{"batch":2,"expires":600000000000,"idle_heartbeat":300000000000}"#;
+    let inbox = "_INBOX.Zu3Kd0PnVb6LqXr1sTaYcE";
     let _connections = [0, 1, 2].map(|server| {
         let mut worker = cluster.client(server);
-        worker.subscribe("work");
-        worker.send(NEXT, "work", &[], pull);
+        worker.subscribe(inbox);
+        worker.send(NEXT, inbox, &[], pull);
         worker.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 1 }));
         worker
     });

@@ -41,6 +41,8 @@ const MIN_HEARTBEAT_DELAY: Duration = Duration::from_secs(1);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long after its last message a consumer that cannot be reached is expected to return.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(300);
+/// Client libraries put a random token of 22 bytes into the subject of an inbox.
+const MIN_RANDOM_TOKEN_BYTES: usize = 16;
 /// The open requests of one subscription. Client libraries have one or two.
 const MAX_REQUESTS: usize = 128;
 /// The subject, reply subject, headers and body of a request together.
@@ -189,8 +191,6 @@ pub struct PullOwner {
     numbers: Range<u64>,
     /// The consumer may hold requests of this subscription that the client no longer counts on.
     must_replace: bool,
-    /// The heartbeat interval of the latest request; zero for none.
-    heartbeat: Duration,
     /// Since when the client has waited without getting anything.
     silent_since: Duration,
     /// When the consumer last sent a message or a heartbeat.
@@ -212,13 +212,18 @@ impl PullOwner {
     pub fn new(account: &str, subscription: &[u8], random: u64) -> PullOwner {
         // The upper bits leave room for counting.
         let first = random >> 2;
+        // Unrelated connections may share a short subject or a wildcard such as `_INBOX.>`.
+        let is_private = !subscription.ends_with(b">")
+            && subscription
+                .split(|byte| *byte == b'.')
+                .any(|it| it.len() >= MIN_RANDOM_TOKEN_BYTES);
+        let scope = if is_private { xxh64(account.as_bytes(), 0) } else { random };
         PullOwner {
-            inbox: xxh64(subscription, xxh64(account.as_bytes(), 0)),
+            inbox: xxh64(subscription, scope),
             subject: Bytes::new(),
             replies: Vec::new(),
             numbers: first..first,
             must_replace: true,
-            heartbeat: Duration::ZERO,
             silent_since: Duration::ZERO,
             served_at: None,
             resend_at: None,
@@ -260,7 +265,6 @@ impl PullOwner {
             self.subject = Bytes::copy_from_slice(pull.subject);
             self.served_at = None;
         }
-        self.heartbeat = request.heartbeat;
 
         // A client that pulls without heartbeats does not repeat its request after a reconnect, so
         // the request from its former connection is still wanted.
@@ -409,11 +413,12 @@ impl PullOwner {
         };
 
         // One repetition is enough: soon afterwards the client itself misses the heartbeats.
-        let delay = (self.heartbeat / 2).max(MIN_HEARTBEAT_DELAY);
-        let late_at = self.silent_since.saturating_add(self.heartbeat).saturating_add(delay);
-        let awaits_heartbeat =
-            !self.heartbeat.is_zero() && self.resent_at.is_none_or(|at| at < late_at);
-        let missing_heartbeat = awaits_heartbeat.then_some(late_at);
+        let shortest = self.heartbeats().filter(|interval| !interval.is_zero()).min();
+        let late_at = shortest.map(|interval| {
+            let delay = (interval / 2).max(MIN_HEARTBEAT_DELAY);
+            self.silent_since.saturating_add(interval).saturating_add(delay)
+        });
+        let missing_heartbeat = late_at.filter(|late| self.resent_at.is_none_or(|at| at < *late));
 
         // A client can send statuses to itself, and must not gain much work from each.
         let pause = RESEND_DELAY * self.open_requests() as u32;
@@ -499,12 +504,17 @@ impl PullOwner {
         self.must_replace = true;
     }
 
-    /// Whether nearly two heartbeat intervals have passed in silence.
+    /// The heartbeat intervals of the open requests; zero for a request without heartbeats.
+    fn heartbeats(&self) -> impl Iterator<Item = Duration> {
+        self.replies.iter().flat_map(|reply| &reply.requests).map(|open| open.request.heartbeat)
+    }
+
+    /// Whether nearly two heartbeat intervals of each open request have passed in silence.
     fn has_missed_heartbeats(&self, now: Duration) -> bool {
-        let limit = self.heartbeat.saturating_mul(19) / 10;
-        !self.replies.is_empty()
-            && !self.heartbeat.is_zero()
-            && self.silent_since.saturating_add(limit) <= now
+        let silence = now.saturating_sub(self.silent_since);
+        let is_missed =
+            |interval: Duration| !interval.is_zero() && interval.saturating_mul(19) / 10 <= silence;
+        !self.replies.is_empty() && self.heartbeats().all(is_missed)
     }
 
     fn resend_by(&mut self, due: Duration) {

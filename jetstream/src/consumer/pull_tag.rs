@@ -26,8 +26,8 @@ pub(super) const RESENT: &str = "resent";
 /// Identifies one transmission of a pull request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct PullTag {
-    /// A hash of the client's account and subscription subject. The hash stays the same when the
-    /// client reconnects to another server.
+    /// A hash of the client's account and subscription subject. For a library's inbox, the hash
+    /// stays the same when the client reconnects to another server.
     pub(super) inbox: u64,
     /// Counts the owner's transmissions, from a random start.
     pub(super) number: u64,

@@ -159,6 +159,32 @@ fn only_a_first_request_with_heartbeats_replaces_that_of_a_former_connection() {
 }
 
 #[test]
+fn two_connections_share_the_tag_of_an_inbox_only_if_the_inbox_is_private() {
+    for (subscription, is_shared) in [
+        ("_INBOX.Zu3Kd0PnVb6LqXr1sTaYcE", true),
+        ("_INBOX.Zu3Kd0PnVb6LqXr1sTaYcE.*", true),
+        ("_INBOX_of_all_workers.>", false),
+        ("work", false),
+    ] {
+        let [first, second] = [1, 2].map(|id| PullOwner::new("A", subscription.as_bytes(), id));
+        assert_eq!(first.inbox == second.inbox, is_shared, "{subscription}");
+    }
+}
+
+/// The interval of a request that had ended made the owner forget the other request.
+#[test]
+fn a_request_without_heartbeats_stays_open_beside_requests_with_heartbeats() {
+    let mut bench = Bench::new();
+    bench.pull(&json!({ "batch": 1, "expires": 60 * SECOND }));
+    let short = json!({ "batch": 1, "expires": SECOND, "idle_heartbeat": SECOND / 2 });
+    let first = bench.pull(&short);
+    bench.status(&counts("408 Request Timeout", 1, 0), &first);
+    bench.now = Duration::from_secs(4);
+    assert!(!has_flag(&bench.pull(&short), REPLACES));
+    assert_eq!(bench.owner.open_requests(), 2);
+}
+
+#[test]
 fn a_missing_heartbeat_causes_one_repetition_before_the_client_notices() {
     let mut bench = Bench::new();
     bench.pull(&json!({ "batch": 1, "expires": 600 * SECOND, "idle_heartbeat": 10 * SECOND }));
