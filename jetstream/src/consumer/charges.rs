@@ -32,7 +32,9 @@ impl Consumer {
     /// Brings the charges up to date.
     pub(super) fn update_charges(&mut self) {
         let pulls = match &self.mode {
-            Mode::Pull(pull) => pull.waiting.bytes(),
+            Mode::Pull(pull) => {
+                pull.waiting.bytes() + pull.absent.as_ref().map_or(0, |it| it.bytes)
+            }
             Mode::Push(_) => 0,
         };
         let committed = self.committed_store().map_or(0, |it| it.last_state().pending.len());

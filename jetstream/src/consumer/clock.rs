@@ -83,6 +83,9 @@ impl Consumer {
             Mode::Pull(pull) => {
                 pull.waiting.clock_stepped(step);
                 step.shift([&mut pull.last_used, &mut pull.last_checked]);
+                if let Some(absent) = &mut pull.absent {
+                    absent.clock_stepped(step);
+                }
                 if let Some(pin) = &mut pull.pin {
                     step.shift([&mut pin.since].into_iter().chain(&mut pin.deadline));
                 }

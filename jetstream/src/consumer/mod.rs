@@ -34,6 +34,7 @@ pub mod store;
 pub mod subjects;
 mod unserved;
 
+mod absent_pulls;
 mod ack_all;
 mod ack_replies;
 mod acks;
@@ -281,6 +282,7 @@ struct Pull {
     /// When waiting requests were last checked for expiry.
     last_checked: Timestamp,
     pin: Option<Box<priority::Pin>>,
+    absent: Option<Box<absent_pulls::AbsentPulls>>,
 }
 
 impl Consumer {
@@ -300,7 +302,13 @@ impl Consumer {
             let max = usize::try_from(config.max_waiting).unwrap_or(0);
             let ranked = config.priority_policy == PriorityPolicy::Prioritized;
             let waiting = WaitingQueue::new(max, ranked);
-            Mode::Pull(Pull { waiting, last_used: turn.now, last_checked: turn.now, pin: None })
+            Mode::Pull(Pull {
+                waiting,
+                last_used: turn.now,
+                last_checked: turn.now,
+                pin: None,
+                absent: None,
+            })
         };
 
         let mut consumer = Consumer {
@@ -489,8 +497,12 @@ impl Consumer {
             return None;
         }
         let of_mode = match &self.mode {
-            Mode::Push(push) => [push.heartbeat, None],
-            Mode::Pull(pull) => [pull.next_check(), pull.pin.as_ref().and_then(|pin| pin.deadline)],
+            Mode::Push(push) => [push.heartbeat, None, None],
+            Mode::Pull(pull) => [
+                pull.next_check(),
+                pull.absent.as_ref().map(|absent| absent.due),
+                pull.pin.as_ref().and_then(|pin| pin.deadline),
+            ],
         };
         [
             self.pending_deadline,
@@ -542,6 +554,9 @@ impl Consumer {
             Mode::Pull(pull) => {
                 let pin = pull.pin.as_ref().and_then(|pin| pin.deadline);
                 let waiting = pull.next_check();
+                if is_due(pull.absent.as_ref().map(|absent| absent.due)) {
+                    self.check_absent(turn);
+                }
                 if is_due(pin) {
                     self.pin_timed_out(now);
                 }

@@ -76,8 +76,9 @@ impl Consumer {
                 Verdict::End(status) => {
                     let Mode::Pull(pull) = &mut self.mode else { return Err(Stall::Idle) };
                     let request = pull.waiting.remove_front().ok_or(Stall::Idle)?;
-                    if let Some(status) = status {
-                        self.end_request(&request, status);
+                    match status {
+                        Some(status) => self.end_request(&request, status),
+                        None => pull.set_aside(request, turn.now),
                     }
                 }
             }

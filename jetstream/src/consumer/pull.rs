@@ -85,6 +85,9 @@ impl Consumer {
             && pull.may_check(turn.now)
         {
             pull.waiting.remove_replaced(tag);
+            if let Some(absent) = &mut pull.absent {
+                absent.remove_replaced(tag);
+            }
             if pull.waiting.len() > MAX_ALWAYS_CHECKED {
                 // This counts as a visit of all requests, which limits how often a client can cause one.
                 self.check_waiting(turn.interest, turn.now, false);
@@ -261,9 +264,15 @@ impl Consumer {
             effects.push_back(status(request.reply.clone(), header));
         };
 
+        let mut absent = Vec::new();
         pull.waiting.retain(|request| {
             if let Some(inbox) = &mut request.inbox {
                 inbox.look_up(interest, now.saturating_since(request.received));
+            }
+            let has_interest = request.has_interest(interest);
+            if !has_interest && request.may_outlive_connection() {
+                absent.push(request.clone());
+                return false;
             }
             if request.has_expired(now) {
                 send(request, ended(request, "408 Request Timeout"));
@@ -273,7 +282,7 @@ impl Consumer {
                 send(request, "NATS/1.0 404 No Messages\r\n\r\n".to_owned());
                 return false;
             }
-            if !request.has_interest(interest) {
+            if !has_interest {
                 return false;
             }
             if let Some(due) = request.next_heartbeat
@@ -284,14 +293,23 @@ impl Consumer {
             }
             true
         });
+        absent.into_iter().for_each(|request| pull.set_aside(request, now));
         pull.waiting.wanted()
     }
 
     /// Drops the requests with this reply subject, which reaches nobody.
-    pub(super) fn drop_requests(&mut self, reply: &[u8]) {
-        if let Mode::Pull(pull) = &mut self.mode {
-            pull.waiting.retain(|request| request.reply != reply);
-        }
+    pub(super) fn drop_requests(&mut self, reply: &[u8], turn: &Turn<'_>) {
+        let Mode::Pull(pull) = &mut self.mode else { return };
+        // A subscriber that may not get the message would ask for it without end.
+        let is_absent = !turn.interest.has_interest(reply);
+        let mut absent = Vec::new();
+        pull.waiting.retain(|request| {
+            if is_absent && request.reply == reply {
+                absent.push(request.clone());
+            }
+            request.reply != reply
+        });
+        absent.into_iter().for_each(|request| pull.set_aside(request, turn.now));
     }
 
     /// Tells the client how a request ended, and what was left of it.
@@ -328,6 +346,7 @@ impl Consumer {
         let (requests, pin_fields) = (self.waiting_requests(), self.pin_fields(now));
         let Mode::Pull(pull) = &mut self.mode else { return };
         pull.waiting.retain(|_| false);
+        pull.absent = None;
         for request in requests {
             let request = Unserved::interrupted_pull(request, &pin_fields);
             self.effects.push_back(ConsumerEffect::PassOn(Box::new(request)));

@@ -314,8 +314,8 @@ impl PullOwner {
         }
 
         // After "no responders", a client that pulls continuously waits for missed heartbeats.
-        let is_continuous =
-            !self.heartbeat.is_zero() && self.served_at.is_some_and(|at| now < at + RETURN_TIMEOUT);
+        let is_continuous = self.heartbeats().any(|interval| !interval.is_zero())
+            && self.served_at.is_some_and(|at| now < at + RETURN_TIMEOUT);
         let was_accepted = self.resent_at.is_some();
         self.replies.retain(|reply| {
             let waits = outcome == PullOutcome::Unreachable

@@ -142,7 +142,7 @@ impl Consumer {
     /// Handles a delivery to `to` that reached nobody. This ends a pull request even if it seems to
     /// have interest, or it would get the same message forever.
     pub fn delivery_failed(&mut self, turn: &mut Turn<'_>, stream: StreamSequence, to: &[u8]) {
-        self.drop_requests(to);
+        self.drop_requests(to, turn);
         if self.closed || !self.progress.pending.contains_key(&stream) {
             if self.config().is_push() && !self.closed {
                 let active = turn.interest.has_interest(to);

@@ -227,7 +227,10 @@ impl Consumer {
     /// The pull requests that wait, by reply subject.
     pub fn waiting_requests(&self) -> Vec<OpenPull> {
         match &self.mode {
-            Mode::Pull(pull) => OpenPull::merge(pull.waiting.open_pulls().collect()),
+            Mode::Pull(pull) => {
+                let absent = pull.absent.iter().flat_map(|absent| absent.open_pulls());
+                OpenPull::merge(pull.waiting.open_pulls().chain(absent).collect())
+            }
             Mode::Push(_) => Vec::new(),
         }
     }

@@ -76,6 +76,21 @@ impl WaitingRequest {
         OpenPull { reply: self.reply.clone(), tag: self.tag, left }
     }
 
+    /// The memory that the request takes.
+    pub(super) fn bytes(&self) -> u64 {
+        u64::from(self.size()) * UNIT_BYTES as u64
+    }
+
+    /// Whether a request with `tag` comes from the same inbox.
+    pub(super) fn is_replaced_by(&self, tag: PullTag) -> bool {
+        self.tag.is_some_and(|own| own.inbox == tag.inbox)
+    }
+
+    /// Whether the request is [set aside](super::absent_pulls) when it loses its interest.
+    pub(super) fn may_outlive_connection(&self) -> bool {
+        self.tag.is_some() && !self.heartbeat.is_zero()
+    }
+
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
         self.expires.is_some_and(|expires| expires <= now)
     }
@@ -283,9 +298,8 @@ impl WaitingQueue {
 
     /// Drops the requests that `tag`'s owner, or an earlier connection of its client, has sent.
     pub(super) fn remove_replaced(&mut self, tag: PullTag) {
-        let is_replaced = |old: &WaitingRequest| old.tag.is_some_and(|old| old.inbox == tag.inbox);
-        if self.requests.iter().any(is_replaced) {
-            self.retain(|request| !is_replaced(request));
+        if self.requests.iter().any(|request| request.is_replaced_by(tag)) {
+            self.retain(|request| !request.is_replaced_by(tag));
         }
     }
 

@@ -6,14 +6,14 @@ use serde_json::json;
 use std::time::Duration;
 
 #[test]
-fn a_pull_moves_to_the_next_leader_or_is_told_once_of_it() {
-    for (replicas, call, moves) in [
-        (3, "CONSUMER.LEADER.STEPDOWN.S.c", true),
-        (3, "STREAM.PEER.REMOVE.S", true),
-        (1, "STREAM.PEER.REMOVE.S", false),
-        (2, "CONSUMER.PEER.REMOVE.S.c", true),
-        (1, "CONSUMER.PEER.REMOVE.S.c", false),
-        (1, "CONSUMER.PEER.EVACUATE.S.c", true),
+fn a_pull_is_served_once_by_the_next_leader() {
+    for (replicas, call) in [
+        (3, "CONSUMER.LEADER.STEPDOWN.S.c"),
+        (3, "STREAM.PEER.REMOVE.S"),
+        (1, "STREAM.PEER.REMOVE.S"),
+        (2, "CONSUMER.PEER.REMOVE.S.c"),
+        (1, "CONSUMER.PEER.REMOVE.S.c"),
+        (1, "CONSUMER.PEER.EVACUATE.S.c"),
     ] {
         let mut cluster = TestCluster::new(4);
         cluster.add_stream(json!({}));
@@ -28,8 +28,7 @@ fn a_pull_moves_to_the_next_leader_or_is_told_once_of_it() {
         cluster.fill(0..2);
         let replies = cluster.take(pull).into_iter();
         let replies: Vec<_> = replies.map(|it| text(&it.header) + &text(&it.payload)).collect();
-        let expected = if moves { "0" } else { "NATS/1.0 409 Leadership Change\r\n\r\n" };
-        assert_eq!(replies, [expected], "R{replicas} {call}");
+        assert_eq!(replies, ["0"], "R{replicas} {call}");
         assert_eq!(cluster.take(deletions).len(), 0, "R{replicas} {call}");
     }
 }

@@ -379,3 +379,32 @@ fn a_resent_request_replaces_only_the_requests_of_its_inbox_and_gets_a_heartbeat
     fixture.publish_many(2);
     assert_eq!(Vec::from_iter(fixture.take_got().into_iter().map(|it| it.to)), ["other", "new"]);
 }
+
+/// The Java client does not pull after a reconnect, and waited 85 s for missed heartbeats.
+#[test]
+fn a_request_goes_on_when_its_client_is_back_unless_the_client_replaces_it() {
+    for (away_millis, pulls_again, delivered) in
+        [(2_000, false, 5), (2_000, true, 5), (61_000, false, 0)]
+    {
+        let mut fixture = Fixture::new(pull(|_| {}));
+        let send = |fixture: &mut Fixture, value: &str| {
+            let header = format!("NATS/1.0\r\nNats-Pull-Owner: {value}\r\n\r\n");
+            fixture.turn(|consumer, turn| {
+                consumer.pull(turn, b"r", header.as_bytes(), WITH_HEARTBEATS.as_bytes());
+            });
+            fixture.deliver();
+        };
+        send(&mut fixture, "a.1 replaces");
+        fixture.deaf.0.borrow_mut().insert(b"r".to_vec());
+        fixture.publish_many(20);
+        fixture.advance_millis(away_millis);
+        assert_eq!((fixture.info().num_waiting, fixture.got.len()), (0, 0));
+
+        fixture.deaf.0.borrow_mut().clear();
+        if pulls_again {
+            send(&mut fixture, "a.900 replaces");
+        }
+        fixture.advance_millis(2_000);
+        assert_eq!(fixture.got.len(), delivered, "{away_millis} {pulls_again}");
+    }
+}

@@ -20,16 +20,8 @@ use std::time::Duration;
 use xxhash_rust::xxh64::xxh64;
 
 /// The outcomes that the coverage must have seen.
-pub(super) const OUTCOMES: [&str; 8] = [
-    "acknowledged",
-    "duplicate",
-    "batch",
-    "swapped",
-    "wrong revision",
-    "read",
-    "redelivered",
-    "leadership change",
-];
+pub(super) const OUTCOMES: [&str; 7] =
+    ["acknowledged", "duplicate", "batch", "swapped", "wrong revision", "read", "redelivered"];
 /// How long a client waits for a reply.
 const TIMEOUT: Duration = Duration::from_millis(400);
 const BATCH: u64 = 3;
@@ -322,9 +314,7 @@ impl Clients {
                 );
                 Some("read")
             }
-            Request::Pull(_) if response.reply.is_empty() => {
-                text(&response.header).contains("Leadership Change").then_some("leadership change")
-            }
+            Request::Pull(_) if response.reply.is_empty() => None,
             Request::Pull(stream) => {
                 let reply = text(&response.reply);
                 let numbers: Vec<u64> =
