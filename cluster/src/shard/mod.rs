@@ -312,7 +312,7 @@ impl ServerShard {
         };
 
         if let (Target::Publish(stream), bytes @ MIN_CREDITED_BYTES..) =
-            (target, message.payload.len())
+            (target, message.header.len() + message.payload.len())
         {
             cluster.owed_credit.received(stream, bytes, cx.time);
         }

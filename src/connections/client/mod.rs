@@ -894,7 +894,7 @@ impl Client {
         self.memo = memo.ok();
 
         if p.payload.len() >= MIN_CREDITED_BYTES && delivered.any {
-            self.use_credit(io, p.subject, p.body().len());
+            self.use_credit(io, p.subject, p.payload.len());
         }
         if !delivered.any && !p.reply.is_empty() && self.login.options.no_responders {
             self.no_responders(io, p);

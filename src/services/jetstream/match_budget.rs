@@ -297,11 +297,12 @@ fn publish(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> b
         body: message.payload,
     };
     // A stream that stores the deliveries paces the consumer as it paces a client.
+    let bytes = sent.header.len() + sent.body.len();
     if message.cause == Cause::Delivery
-        && message.payload.len() >= MIN_CREDITED_BYTES
+        && bytes >= MIN_CREDITED_BYTES
         && let Some(window) = from.account().rate_limits.window_of(message.to)
     {
-        window.record(message.payload.len());
+        window.record(bytes);
     }
 
     if message.to == message.subject {
