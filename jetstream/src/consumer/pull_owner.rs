@@ -14,7 +14,9 @@
 //! that after its last delivery. Then the owner sends what is left. The reply subject stays that of
 //! the client, because permissions and imports on the way may allow no other subject.
 //!
-//! Invariant: the client gets at most one final status for a request to one of our consumers.
+//! A Go server takes the first step for a further request, and so may hold a copy until it expires.
+//!
+//! Invariant: the client gets at most one final status for a request.
 
 use super::delivery::PIN_ID;
 use super::priority::{PIN_TIME_LEFT, pin_time_left};
@@ -201,6 +203,8 @@ pub struct PullOwner {
     resent_at: Option<Duration>,
     /// Somebody has taken the last transmission.
     is_taken: bool,
+    /// When the requests expire that a Go server may hold beside their originals.
+    copies: Vec<Duration>,
     pin: Option<Pin>,
     /// The subscription has had a request that the owner cannot follow, so all counts are unknown.
     is_disabled: bool,
@@ -230,6 +234,7 @@ impl PullOwner {
             repetition: Repetition::NotBegun,
             resent_at: None,
             is_taken: true,
+            copies: Vec::new(),
             pin: None,
             is_disabled: false,
         }
@@ -370,6 +375,13 @@ impl PullOwner {
         }
         if is_interruption && (tag.is_some() || position.is_some()) {
             self.resend_by(now + RESEND_DELAY);
+            return StatusAction::Withhold;
+        }
+
+        if tag.is_none()
+            && status.description == b"Request Timeout"
+            && self.ends_copy(position, now)
+        {
             return StatusAction::Withhold;
         }
 
@@ -521,6 +533,22 @@ impl PullOwner {
         self.resend_at = Some(self.resend_at.map_or(due, |earlier| earlier.min(due)));
     }
 
+    /// Whether a Go server's timeout is that of a copy, whose request has already ended. A client
+    /// pulls again for each timeout, and would keep the copy for ever.
+    fn ends_copy(&mut self, position: Option<usize>, now: Duration) -> bool {
+        self.forget_old_copies(now);
+        let mut requests = position.iter().flat_map(|at| &self.replies[*at].requests);
+        if requests.any(|open| open.has_expired(now)) {
+            return false;
+        }
+        let expired = self.copies.iter().position(|expires_at| *expires_at <= now);
+        expired.map(|at| self.copies.swap_remove(at)).is_some()
+    }
+
+    fn forget_old_copies(&mut self, now: Duration) {
+        self.copies.retain(|expires_at| now < expires_at.saturating_add(STATUS_TIMEOUT));
+    }
+
     fn record_pin(&mut self, header: &[u8], now: Duration) {
         if header.len() <= MAX_REQUEST_BYTES
             && let Some((id, left)) = headers::value(header, PIN_ID).zip(pin_time_left(header))
@@ -533,6 +561,10 @@ impl PullOwner {
     fn resend(&mut self, reply: &Bytes, open: &mut OpenRequest, now: Duration) -> OwnerEffect {
         let tag = next_tag(self.inbox, &mut self.numbers);
         open.number = tag.number;
+        self.forget_old_copies(now);
+        if self.repetition == Repetition::Probing && self.copies.len() < MAX_REQUESTS {
+            self.copies.extend(open.expires_at);
+        }
 
         let mut header = open.header.to_vec();
         let step = if self.repetition == Repetition::Probing { PROBES } else { RESENT };

@@ -153,12 +153,19 @@ impl Receivers {
 
     fn change_since(&self, before: &Receivers) -> Option<ReceiverChange> {
         // Wildcards count only where no leader's subscription is visible.
-        let (now, before): (&[_], &[_]) = if self.leaders.is_empty() && before.leaders.is_empty() {
-            (&self.links, &before.links)
-        } else {
+        let has_leader = !self.leaders.is_empty() || !before.leaders.is_empty();
+        let (now, before): (&[_], &[_]) = if has_leader {
             (&self.leaders, &before.leaders)
+        } else {
+            (&self.links, &before.links)
         };
-        if now.iter().any(|receiver| !before.iter().any(|known| known.ptr_eq(receiver))) {
+        let has_other = |some: &[Weak<Subscription>], others: &[Weak<Subscription>]| {
+            some.iter().any(|one| !others.iter().any(|other| other.ptr_eq(one)))
+        };
+
+        // A further wildcard beside all earlier wildcards is that of an observer.
+        let may_be_lost = has_leader || before.is_empty() || has_other(before, now);
+        if may_be_lost && has_other(now, before) {
             Some(ReceiverChange::Appeared)
         } else if now.is_empty() && !before.is_empty() {
             Some(ReceiverChange::Gone)

@@ -251,6 +251,27 @@ fn a_request_waits_for_a_pending_repetition_so_that_it_is_sent_once() {
     assert_eq!(Vec::from_iter(bench.run().0.iter().map(|(_, it)| it.batch)), [2, 3]);
 }
 
+/// Each reconnect of a leafnode left one more waiting request at a Go hub, permanently.
+#[test]
+fn the_client_gets_one_timeout_although_a_go_server_holds_copies_of_its_request() {
+    let mut bench = Bench::new();
+    let request = json!({ "batch": 1, "expires": 30 * SECOND });
+    bench.pull(&request);
+    for _ in 0..2 {
+        bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+        assert_eq!(bench.run().0.len(), 1);
+    }
+
+    let timeout = counts("408 Request Timeout", 1, 0);
+    bench.now = Duration::from_secs(30);
+    assert_eq!(bench.status(&timeout, b""), StatusAction::Deliver);
+    assert_eq!(bench.status(&timeout, b""), StatusAction::Withhold);
+    bench.pull(&request);
+    assert_eq!(bench.status(&timeout, b""), StatusAction::Withhold);
+    bench.now = Duration::from_secs(60);
+    assert_eq!(bench.status(&timeout, b""), StatusAction::Deliver);
+}
+
 #[test]
 fn the_statuses_of_a_go_server_end_requests() {
     let statuses = [
