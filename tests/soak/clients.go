@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-var languages = []string{"go", "js", "py"}
+var languages = []string{"go", "js", "py", "java"}
 
 // client is the process that runs the workloads of one library. Its only setting is that it never gives up
 // reconnecting. It prints what happens, and the ledger judges that:
@@ -50,6 +50,7 @@ func startClient(name string, environment []string, book *ledger) (*client, erro
 		"go":   {self, "application"},
 		"js":   {"node", "application.mjs"},
 		"py":   {"venv/bin/python", "application.py"},
+		"java": {"java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-cp", "jnats.jar:.", "Application"},
 		"mqtt": {"venv/bin/python", "device.py"},
 	}[name]
 	log, err := os.OpenFile(filepath.Join(*directory, name+".log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -142,8 +143,9 @@ func (s *soak) gatherLeaders(n *rig.Node) error {
 
 // gatherReaders reopens ordered consumers and watchers until the victim has them, or a few times. They have a single
 // replica, and would otherwise all end up on the server that never stops. It returns how many the victim has.
-func (s *soak) gatherReaders(n *rig.Node, sparesSlowest bool) (gathered int, err error) {
-	for _, language := range languages {
+func (s *soak) gatherReaders(n *rig.Node, sparesSlowest bool) (int, error) {
+	var gathered atomic.Int32
+	err := inParallel(languages, func(language string) error {
 		for _, workload := range ephemeralReaders {
 			isWanted := !sparesSlowest || language != "js" || workload != "ordered"
 			for attempt := 0; ; attempt++ {
@@ -153,19 +155,20 @@ func (s *soak) gatherReaders(n *rig.Node, sparesSlowest bool) (gathered int, err
 					return err
 				})
 				if isWanted && host == n.Name {
-					gathered++
+					gathered.Add(1)
 					break
 				}
 				if err == nil && (attempt == 6 || !isWanted && host != n.Name) {
 					break
 				}
 				if err := errors.Join(err, s.reopen(language, workload)); err != nil {
-					return gathered, err
+					return err
 				}
 			}
 		}
-	}
-	return gathered, nil
+		return nil
+	})
+	return int(gathered.Load()), err
 }
 
 func (s *soak) reopen(language, workload string) error {

@@ -1,5 +1,5 @@
-// Runs applications on the official Go, JavaScript and Python clients against real servers, does to the servers what
-// operators and accidents do, and reports what the applications felt.
+// Runs applications on the official Go, JavaScript, Python and Java clients against real servers, does to the servers
+// what operators and accidents do, and reports what the applications felt.
 //
 // Order and counts are judged; times are only reported. A run goes on after a finding.
 package main
