@@ -28,6 +28,8 @@ const (
 	shortHold = 2 * time.Second
 	// Longer than the servers should take to get past a fault.
 	faultHold = 12 * time.Second
+	// How much longer than the other workloads the slow readers are waited for, if their scenario has a further event.
+	slowReaderGrace = 10 * time.Second
 )
 
 var (
@@ -147,7 +149,7 @@ func (s *soak) gatherReaders(n *rig.Node, sparesSlowest bool) (int, error) {
 	var gathered atomic.Int32
 	err := inParallel(languages, func(language string) error {
 		for _, workload := range ephemeralReaders {
-			isWanted := !sparesSlowest || language != "js" || workload != "ordered"
+			isWanted := !sparesSlowest || !isSlowReader(language+" "+workload)
 			for attempt := 0; ; attempt++ {
 				var host string
 				err := retry("listing consumers", func(context.Context) (err error) {

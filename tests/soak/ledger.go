@@ -68,6 +68,10 @@ type track struct {
 	// A fault has cost the current reader its consumer. nats.js then still counts on its old pull request, and misses
 	// heartbeats a second time.
 	isShaken bool
+	// When the event began to which the figures in felt belong.
+	began time.Time
+	// The page of the previous event, if the track was still paused when that event ended.
+	openPage map[string]felt
 }
 
 // ledger judges the lines of all clients. It is given the time, and any goroutine may call it.
@@ -75,9 +79,7 @@ type ledger struct {
 	lock sync.Mutex
 	// By "client workload".
 	tracks map[string]*track
-	// When the current event began.
-	began time.Time
-	wrong []string
+	wrong  []string
 	// Gets every line that is not a plain success.
 	log io.Writer
 }
@@ -93,7 +95,7 @@ func (l *ledger) expect(client string, first int64, hasLeaf bool, now time.Time)
 		workloads = append(workloads, "mirror")
 	}
 	for _, workload := range workloads {
-		t := &track{workload: workload, first: first, lastSuccess: now, owed: map[int64]time.Time{}, deliveries: map[int64]int64{}}
+		t := &track{workload: workload, first: first, began: now, lastSuccess: now, owed: map[int64]time.Time{}, deliveries: map[int64]int64{}}
 		l.tracks[client+" "+workload] = t
 	}
 }
@@ -194,7 +196,7 @@ func (l *ledger) measure(t *track, now time.Time) {
 	for _, confirmed := range t.owed {
 		longest = max(longest, now.Sub(confirmed))
 	}
-	t.Pause = max(t.Pause, min(longest, now.Sub(l.began)).Seconds())
+	t.Pause = max(t.Pause, min(longest, now.Sub(t.began)).Seconds())
 }
 
 // behind names the tracks that have had no success since the mark or since their last error, or lack an older number.
@@ -229,7 +231,10 @@ func strandedWorkers(event string, page map[string]felt) (findings []string) {
 }
 
 // turnPage ends an event and begins the next. It returns what each track felt, and what must not have happened.
-func (l *ledger) turnPage(stalled []string, isPlanned bool, now time.Time) (map[string]felt, []string) {
+//
+// The paused tracks may go on during the next event. All that they feel until the end of the next event is added to the
+// page of this event, and the next page omits them.
+func (l *ledger) turnPage(stalled, paused []string, isPlanned bool, now time.Time) (map[string]felt, []string) {
 	l.lock.Lock()
 	defer l.lock.Unlock()
 	findings := l.wrong
@@ -239,20 +244,30 @@ func (l *ledger) turnPage(stalled []string, isPlanned bool, now time.Time) (map[
 	if len(stalled) > 0 {
 		findings = append(findings, "did not catch up: "+strings.Join(stalled, ", "))
 	}
+	if isPlanned && len(paused) > 0 {
+		findings = append(findings, "still paused: "+strings.Join(paused, ", "))
+	}
 
 	page := map[string]felt{}
 	for _, name := range slices.Sorted(maps.Keys(l.tracks)) {
 		t := l.tracks[name]
 		l.measure(t, now)
 		t.Stalled = slices.Contains(stalled, name)
-		t.isShaken = t.isShaken || !isPlanned && name == "js ordered" && t.Heartbeats > 0
-		if isPlanned && t.workload != "subscriber" && !t.isShaken && t.Redeliveries+t.Unsent+t.Heartbeats+t.Replacements > 0 {
+		isExcused := !isPlanned || t.openPage != nil
+		t.isShaken = t.isShaken || isExcused && name == "js ordered" && t.Heartbeats > 0
+		if !isExcused && t.workload != "subscriber" && !t.isShaken && t.Redeliveries+t.Unsent+t.Heartbeats+t.Replacements > 0 {
 			const text = "%s: %d redeliveries, %d deliveries counted but not sent, %d missed heartbeats, %d consumers replaced"
 			findings = append(findings, fmt.Sprintf(text, name, t.Redeliveries, t.Unsent, t.Heartbeats, t.Replacements))
 		}
-		page[name] = t.felt
-		t.felt = felt{}
+
+		if t.openPage == nil {
+			t.openPage = page
+		}
+		t.openPage[name] = t.felt
+		if !slices.Contains(paused, name) {
+			t.felt, t.began, t.openPage = felt{}, now, nil
+		}
 	}
-	l.began, l.wrong = now, nil
+	l.wrong = nil
 	return page, findings
 }

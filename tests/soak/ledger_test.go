@@ -34,7 +34,7 @@ func TestEachBrokenPromiseIsAFinding(t *testing.T) {
 		"lock wrong twice":                               "twice",
 	} {
 		book, now := replay(lines)
-		_, findings := book.turnPage(nil, true, now)
+		_, findings := book.turnPage(nil, nil, true, now)
 		if got := strings.Join(findings, ""); !strings.Contains(got, wanted) || wanted == "" && got != "" {
 			t.Errorf("%s: %q", lines, got)
 		}
@@ -52,7 +52,7 @@ func TestOnlyAFaultMayCostAReaderItsConsumer(t *testing.T) {
 		for _, isPlanned := range []bool{true, false} {
 			book, now := replay("watcher ok 1 7")
 			book.recordCreation([]byte(`{"config":{`+config+`}}`), now)
-			_, findings := book.turnPage(nil, isPlanned, now)
+			_, findings := book.turnPage(nil, nil, isPlanned, now)
 			if blamed, _, _ := strings.Cut(strings.Join(findings, ""), ":"); isPlanned && blamed != wanted || !isPlanned && blamed != "" {
 				t.Errorf("%s, planned: %t: %q", config, isPlanned, findings)
 			}
@@ -67,8 +67,30 @@ func TestAMessageThatOthersOvertakeIsWaitedFor(t *testing.T) {
 		t.Error("message 1 is not missed")
 	}
 	book.record("go", "worker ok 1 1", now)
-	if page, _ := book.turnPage(nil, true, now); page["go worker"].Pause != 4 || slices.Contains(book.behind(mark), "go worker") {
+	if page, _ := book.turnPage(nil, nil, true, now); page["go worker"].Pause != 4 || slices.Contains(book.behind(mark), "go worker") {
 		t.Error(page["go worker"], book.behind(mark))
+	}
+}
+
+func TestAPauseThatOutlastsItsEventCountsForThatEvent(t *testing.T) {
+	for isPlanned, wanted := range map[bool]string{false: "", true: "still paused: go ordered"} {
+		book, began := replay("ordered ok 1 7; publisher ok 2")
+		first, findings := book.turnPage(nil, []string{"go ordered"}, isPlanned, began.Add(10*time.Second))
+		end := began.Add(time.Minute)
+		book.record("go", "ordered heartbeat", end)
+		book.record("go", "ordered ok 2 7", end)
+		second, more := book.turnPage(nil, nil, true, end)
+		if got := strings.Join(append(findings, more...), ""); got != wanted {
+			t.Errorf("planned: %t: %q", isPlanned, got)
+		}
+		if _, isListed := second["go ordered"]; isListed || first["go ordered"].Pause < 60 || first["go ordered"].Heartbeats != 1 {
+			t.Error(first, second)
+		}
+
+		book.record("go", "ordered heartbeat", end)
+		if _, findings := book.turnPage(nil, nil, true, end); len(findings) != 1 {
+			t.Errorf("the third event: %q", findings)
+		}
 	}
 }
 
@@ -88,7 +110,7 @@ func TestOnlyLastingGrowthIsALeak(t *testing.T) {
 func TestAKillMustCostNoIdleWorkerAHeartbeat(t *testing.T) {
 	book, now := replay("idle-worker heartbeat; worker heartbeat; ordered heartbeat")
 	book.expect("js", 1, false, now)
-	page, _ := book.turnPage(nil, false, now)
+	page, _ := book.turnPage(nil, nil, false, now)
 	for event, wanted := range map[string]string{"kill": "go idle-worker: 1 missed heartbeats", "vanish": ""} {
 		if got := strings.Join(strandedWorkers(event, page), ""); got != wanted {
 			t.Errorf("%s: %q", event, got)

@@ -35,7 +35,7 @@ var (
 	every      = flag.Duration("every", 0, "the least time from one of --events to the next")
 	interval   = flag.Duration("interval", 500*time.Millisecond, "the rest between two operations of a workload")
 	patience   = flag.Duration("patience", 100*time.Second, "how long the workloads may take to catch up after an event")
-	quick      = flag.Bool("quick", false, "keep the ordered consumer of nats.js, which takes up to 90 s to recover, off the victim of a fault or an upgrade")
+	quick      = flag.Bool("quick", false, "keep the readers that take up to 90 s to recover off the victim of a fault or an upgrade")
 	roaming    = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to a server that stays")
 )
 
@@ -149,7 +149,7 @@ func (s *soak) startClients(names []string) (stalled []string, err error) {
 		s.clients[name] = started
 	}
 	stalled = s.catchUp("starting clients", isAny)
-	s.turnPage("starting clients", stalled, false)
+	s.turnPage("starting clients", stalled, nil, false)
 	return stalled, nil
 }
 
@@ -162,12 +162,12 @@ func (s *soak) run() error {
 	end := time.Now().Add(*duration)
 	if *urls != "" {
 		for isFirst := true; isFirst || interrupted.Err() == nil && time.Now().Before(end); isFirst = false {
-			s.observe(event{"load", false, 5 * time.Second, calm.act}, nil, 0)
+			s.observe(event{"load", false, 5 * time.Second, calm.act}, nil)
 		}
 		return nil
 	}
 
-	s.observe(calm, nil, 0)
+	s.observe(calm, nil)
 	count := strings.Count(*events, ",") + 1
 	for turn := 0; interrupted.Err() == nil && (turn < count || time.Now().Before(end)); turn++ {
 		next := time.Now().Add(*every)
@@ -179,7 +179,7 @@ func (s *soak) run() error {
 			case <-interrupted.Done():
 			case <-time.After(time.Until(next)):
 			}
-			s.observe(calm, nil, 0)
+			s.observe(calm, nil)
 		}
 	}
 	if *upgrade != "" && interrupted.Err() == nil {
@@ -194,7 +194,7 @@ func (s *soak) finishUpgrade() error {
 		if n.Binary == *upgrade {
 			continue
 		}
-		if err := s.replaceClients(s.observe(replacement, n, 0)); err != nil {
+		if err := s.replaceClients(s.observe(replacement, n)); err != nil {
 			return err
 		}
 	}
@@ -203,21 +203,21 @@ func (s *soak) finishUpgrade() error {
 
 // play runs one scenario.
 func (s *soak) play(name string, victim *rig.Node) error {
-	if err := s.replaceClients(s.observe(stepDown, victim, 0)); err != nil || name == stepDown.name {
+	if err := s.replaceClients(s.observe(stepDown, victim)); err != nil || name == stepDown.name {
 		return err
 	}
 	scenario := scenarios[slices.Index(scenarioNames(), name)]
-	// With version 0.1, a planned stop too leaves that reader waiting for the victim's return.
+	// With version 0.1, a planned stop too leaves the slow readers waiting for the victim's return.
 	readers, err := s.gatherReaders(victim, *quick && (!scenario[0].isPlanned || *upgrade != ""))
 	s.note("reopening readers", err)
 	// Our servers spread the leaders again after one of them has returned.
 	s.note("gathering leaders", s.gatherLeaders(victim))
 	// The event must not be blamed for these step-downs. To wait for all workloads would let the leaders spread again.
-	s.turnPage("gathering leaders", s.catchUp("gathering leaders", isWorker), true)
+	s.turnPage("gathering leaders", s.catchUp("gathering leaders", isWorker), nil, true)
 
 	var stalled []string
-	for _, e := range scenario {
-		stalled = s.observe(e, victim, readers)
+	for at, e := range scenario {
+		stalled = s.observeStep(e, victim, readers, at == len(scenario)-1)
 		if e.name == "hung-disk" {
 			s.note(e.name, waitUntilUnhealthy(victim))
 		}
@@ -243,7 +243,12 @@ func (s *soak) replaceClients(stalled []string) error {
 }
 
 // observe makes an event happen and watches until all workloads have caught up. It returns those that have not.
-func (s *soak) observe(e event, victim *rig.Node, readers int) (stalled []string) {
+func (s *soak) observe(e event, victim *rig.Node) (stalled []string) {
+	return s.observeStep(e, victim, 0, true)
+}
+
+// observeStep observes one event of a scenario. Only the last event waits until the slow readers have caught up.
+func (s *soak) observeStep(e event, victim *rig.Node, readers int, isLast bool) (stalled []string) {
 	o := outcome{Name: e.name, ReadersOnVictim: readers}
 	if victim != nil {
 		o.Victim = victim.Name
@@ -253,11 +258,18 @@ func (s *soak) observe(e event, victim *rig.Node, readers int) (stalled []string
 	finishHealth := watchHealth(s.hub)
 	s.note(e.name, e.act(s, victim))
 	time.Sleep(e.hold)
-	stalled = s.catchUp(e.name, isAny)
+	stalled = s.catchUp(e.name, func(track string) bool { return isLast || !isSlowReader(track) })
+	var paused []string
+	if !isLast {
+		paused = s.pausedReaders()
+	}
 
 	o.Health = finishHealth()
-	o.Felt = s.turnPage(e.name, stalled, e.isPlanned)
+	o.Felt = s.turnPage(e.name, stalled, paused, e.isPlanned)
 	fmt.Println(began.Format(time.TimeOnly), o)
+	if len(paused) > 0 {
+		fmt.Println("still paused:", strings.Join(paused, ", "))
+	}
 	s.report.Events = append(s.report.Events, o)
 	s.save()
 	return stalled
@@ -266,6 +278,22 @@ func (s *soak) observe(e event, victim *rig.Node, readers int) (stalled []string
 func isAny(string) bool { return true }
 
 func isWorker(track string) bool { return strings.HasSuffix(track, "worker") }
+
+// isSlowReader tells whether a library takes up to 90 s to notice that the reader's consumer is lost. The ordered
+// consumer of nats.js then also waits until the consumer's server is back.
+func isSlowReader(track string) bool {
+	return track == "js ordered" || track == "js watcher" || track == "java ordered"
+}
+
+// pausedReaders returns the slow readers that do not catch up within slowReaderGrace.
+func (s *soak) pausedReaders() []string {
+	for mark := time.Now(); ; time.Sleep(100 * time.Millisecond) {
+		paused := slices.DeleteFunc(s.ledger.behind(mark), func(track string) bool { return !isSlowReader(track) })
+		if len(paused) == 0 || time.Since(mark) > *interval+slowReaderGrace {
+			return paused
+		}
+	}
+}
 
 // catchUp gives each idle worker a job, and waits until the chosen workloads work and have got what was confirmed so far.
 func (s *soak) catchUp(during string, isChosen func(track string) bool) (stalled []string) {
@@ -298,9 +326,9 @@ func (s *soak) catchUp(during string, isChosen func(track string) bool) (stalled
 	return stalled
 }
 
-func (s *soak) turnPage(during string, stalled []string, isPlanned bool) map[string]felt {
+func (s *soak) turnPage(during string, stalled, paused []string, isPlanned bool) map[string]felt {
 	// A client whose own server stops loses what is on its way.
-	page, findings := s.ledger.turnPage(stalled, isPlanned && !*roaming, time.Now())
+	page, findings := s.ledger.turnPage(stalled, paused, isPlanned && !*roaming, time.Now())
 	if !*roaming {
 		findings = append(findings, strandedWorkers(during, page)...)
 	}
