@@ -55,24 +55,39 @@ var scenarios = [][]event{
 	{{"closed-route", false, faultHold, setRoute(rig.Cut)}, {"route-returns", false, shortHold, setRoute(rig.Forwarding)}},
 	{{"silent-route", false, faultHold, setRoute(rig.Stalled)}, {"route-returns", false, shortHold, setRoute(rig.Forwarding)}},
 	{{"vanish", false, faultHold, vanish}, {"reappear", false, shortHold, reappear}},
+	// These do not count as planned, because the clients lose what is in transit. The victim keeps their pull requests.
+	{{"home-sigterm", false, shortHold, restartHome(terminate)}},
+	{{"home-kill", false, shortHold, restartHome((*rig.Node).Kill)}},
 }
+
+// restartHome stops the server of the clients and the leafnode, and starts it again at once.
+func restartHome(stop func(*rig.Node) error) func(*soak, *rig.Node) error {
+	return func(s *soak, _ *rig.Node) error { return stopAndStart(s.hub[0], stop) }
+}
+
+func stopAndStart(n *rig.Node, stop func(*rig.Node) error) error {
+	err := stop(n)
+	if *upgrade != "" {
+		n.Binary = *upgrade
+	}
+	if err = errors.Join(err, n.Start()); err != nil {
+		return err
+	}
+	return n.WaitUntilHealthy(rig.Readiness)
+}
+
+func terminate(n *rig.Node) error { return n.Stop(syscall.SIGTERM) }
 
 func stop(signal syscall.Signal) func(*soak, *rig.Node) error {
 	return func(_ *soak, n *rig.Node) error { return n.Stop(signal) }
 }
 
 // replace restarts a server with the binary of --upgrade. It is killed if the events have kills.
-func replace(_ *soak, n *rig.Node) (err error) {
+func replace(_ *soak, n *rig.Node) error {
 	if strings.Contains(*events, "kill") {
-		err = n.Kill()
-	} else {
-		err = n.Stop(syscall.SIGTERM)
+		return stopAndStart(n, (*rig.Node).Kill)
 	}
-	n.Binary = *upgrade
-	if err = errors.Join(err, n.Start()); err != nil {
-		return err
-	}
-	return n.WaitUntilHealthy(rig.Readiness)
+	return stopAndStart(n, terminate)
 }
 
 func scale(replicas int) func(*soak, *rig.Node) error {
@@ -144,7 +159,7 @@ func (s *soak) gatherLeaders(n *rig.Node) error {
 }
 
 // gatherReaders reopens ordered consumers and watchers until the victim has them, or a few times. They have a single
-// replica, and would otherwise all end up on the server that never stops. It returns how many the victim has.
+// replica, and would otherwise all end up on a server that is never a victim. It returns how many the victim has.
 func (s *soak) gatherReaders(n *rig.Node, sparesSlowest bool) (int, error) {
 	var gathered atomic.Int32
 	err := inParallel(languages, func(language string) error {

@@ -30,13 +30,13 @@ var (
 	upgrade    = flag.String("upgrade", "", "the binary with which a server returns after it has stopped; the others get it after the events")
 	urls       = flag.String("urls", "", "run only the workloads, against this cluster: nats://[user:password@]host:port, with commas")
 	directory  = flag.String("directory", "", "where the report and the servers' files go")
-	events     = flag.String("events", strings.Join(scenarioNames(), ","), "what happens, in this order; also step-down")
+	events     = flag.String("events", "", "what happens, in this order: step-down or, by default, "+strings.Join(scenarioNames(), ","))
 	duration   = flag.Duration("duration", 0, "repeat the events for so long; SIGINT and SIGTERM end a run early, with its report")
 	every      = flag.Duration("every", 0, "the least time from one of --events to the next")
 	interval   = flag.Duration("interval", 500*time.Millisecond, "the rest between two operations of a workload")
 	patience   = flag.Duration("patience", 100*time.Second, "how long the workloads may take to catch up after an event")
 	quick      = flag.Bool("quick", false, "keep the readers that take up to 90 s to recover off the victim of a fault or an upgrade")
-	roaming    = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to a server that stays")
+	roaming    = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to n0")
 )
 
 // soak is one run. With --urls it has no servers of its own.
@@ -61,6 +61,9 @@ func main() {
 	if flag.Arg(0) == "application" {
 		runApplication()
 		return
+	}
+	if *events == "" {
+		*events = defaultEvents()
 	}
 	for name := range strings.SplitSeq(*events, ",") {
 		if name != stepDown.name && !slices.Contains(scenarioNames(), name) {
@@ -94,6 +97,15 @@ func scenarioNames() (names []string) {
 		names = append(names, scenario[0].name)
 	}
 	return names
+}
+
+// defaultEvents leaves the server of the clients running in a run with a duration, because a restart would hide a leak.
+func defaultEvents() string {
+	names := scenarioNames()
+	if *duration > 0 {
+		names = slices.DeleteFunc(names, func(name string) bool { return strings.HasPrefix(name, "home-") })
+	}
+	return strings.Join(names, ",")
 }
 
 // emptyDirectory removes the files of an earlier run, and refuses a directory that has others.

@@ -77,7 +77,7 @@ func (r *report) String() string {
 	}
 
 	if len(r.Trends) > 0 {
-		fmt.Fprintln(text, "\nMedian of each third of the run, and peak. Only n1 and n2 are ever restarted.")
+		fmt.Fprintln(text, "\nMedian of each third of the run, and peak. A restart of a server hides its leaks.")
 	}
 	for _, t := range r.Trends {
 		fmt.Fprintf(text, "  %-5s %-13s %7.1f %7.1f  %s\n", t.Server, t.Resource, t.Thirds, t.Peak, t.Verdict)

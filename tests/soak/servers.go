@@ -84,7 +84,7 @@ func (s *soak) startServers() error {
 	}
 	leaf.Settings = fmt.Sprintf("leafnodes { remotes: [{ urls: [%s] }] }\n", strings.Join(remotes[from:to], ", "))
 	s.leaf = leaf
-	// The device knows only one address, so it stays on the server that never stops.
+	// The device knows only one address, so it stays on n0.
 	s.environment = []string{
 		"SOAK_HOME=" + urlsOf(s.hub[from:to]...), "SOAK_SERVERS=" + urlsOf(s.hub...), "SOAK_LEAF=" + urlsOf(leaf), "SOAK_MQTT=" + brokers[0],
 	}
