@@ -6,8 +6,10 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/nats-io/nats.go"
@@ -131,6 +133,7 @@ type reply struct {
 	Delivered jetstream.SequenceInfo
 	AckFloor  jetstream.SequenceInfo `json:"ack_floor"`
 	Unacked   int                    `json:"num_ack_pending"`
+	Waiting   int                    `json:"num_waiting"`
 	Consumers []jetstream.ConsumerInfo
 }
 
@@ -240,6 +243,47 @@ func (a assets) waitForAcks() error {
 			return err
 		})
 	})
+}
+
+// openPulls is the most pull requests that each library keeps open. A library asks for more when a part of its batch
+// has arrived: half with nats.go, and a quarter with nats.js and jnats. An idle worker never gets that far.
+var openPulls = map[string]int{
+	"go worker": 2, "js worker": 5, "py worker": 1, "java worker": 5,
+	"go idle-worker": 1, "js idle-worker": 1, "py idle-worker": 1, "java idle-worker": 1,
+}
+
+// countWaitingPulls returns num_waiting of each worker's consumer, and an error for each surplus. A surplus must last
+// for a second, because a library's next pull request can arrive just before the previous one expires.
+func (a assets) countWaitingPulls() (map[string]int, error) {
+	var lock sync.Mutex
+	counts := map[string]int{}
+	err := inParallel(slices.Collect(maps.Keys(openPulls)), func(worker string) error {
+		language, workload, _ := strings.Cut(worker, " ")
+		g := group{"CONSUMER", eventStream + "." + language}
+		if workload == "idle-worker" {
+			g.name = jobStream + "." + language
+		}
+
+		var info reply
+		for range 5 {
+			err := retry("the pull requests of "+worker, func(ctx context.Context) (err error) {
+				info, err = a.info(ctx, g)
+				return err
+			})
+			if err != nil {
+				return err
+			}
+			lock.Lock()
+			counts[worker] = info.Waiting
+			lock.Unlock()
+			if info.Waiting <= openPulls[worker] {
+				return nil
+			}
+			time.Sleep(250 * time.Millisecond)
+		}
+		return fmt.Errorf("%s: %d pull requests wait, but its library keeps at most %d open", worker, info.Waiting, openPulls[worker])
+	})
+	return counts, err
 }
 
 // waitForGets returns when many direct gets in a row are answered. A workload that tries again would hide a replica that

@@ -51,6 +51,8 @@ type soak struct {
 	ledger      ledger
 	resources   resources
 	report      report
+	// The name of the scenario that is being played.
+	scenario string
 }
 
 // The clients die with the thread that has started them, so that must be one that lasts.
@@ -215,6 +217,8 @@ func (s *soak) finishUpgrade() error {
 
 // play runs one scenario.
 func (s *soak) play(name string, victim *rig.Node) error {
+	s.scenario = name
+	defer func() { s.scenario = "" }()
 	if err := s.replaceClients(s.observe(stepDown, victim)); err != nil || name == stepDown.name {
 		return err
 	}
@@ -261,7 +265,7 @@ func (s *soak) observe(e event, victim *rig.Node) (stalled []string) {
 
 // observeStep observes one event of a scenario. Only the last event waits until the slow readers have caught up.
 func (s *soak) observeStep(e event, victim *rig.Node, readers int, isLast bool) (stalled []string) {
-	o := outcome{Name: e.name, ReadersOnVictim: readers}
+	o := outcome{Name: e.name, Scenario: s.scenario, ReadersOnVictim: readers}
 	if victim != nil {
 		o.Victim = victim.Name
 	}
@@ -274,6 +278,11 @@ func (s *soak) observeStep(e event, victim *rig.Node, readers int, isLast bool) 
 	var paused []string
 	if !isLast {
 		paused = s.pausedReaders()
+	}
+	if !slices.ContainsFunc(stalled, isWorker) {
+		var err error
+		o.WaitingPulls, err = s.assets.countWaitingPulls()
+		s.note(e.name, err)
 	}
 
 	o.Health = finishHealth()

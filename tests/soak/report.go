@@ -23,11 +23,13 @@ type report struct {
 
 // outcome is what one event did.
 type outcome struct {
-	Name, Victim string
+	Name, Scenario, Victim string
 	// How many of the ordered consumers and watchers were on the victim when the scenario began.
 	ReadersOnVictim int
 	Felt            map[string]felt
 	Health          map[string]*health
+	// num_waiting of each worker's consumer at the end of the event. Nil if a worker had not caught up.
+	WaitingPulls map[string]int
 }
 
 func (f felt) String() string {
@@ -73,6 +75,7 @@ func (r *report) String() string {
 	}
 	for _, name := range slices.Sorted(maps.Keys(byName)) {
 		writePauses(text, byName[name])
+		writeWaitingPulls(text, byName[name])
 		writeHealth(text, byName[name])
 	}
 
@@ -116,6 +119,22 @@ func writePauses(text *strings.Builder, outcomes []outcome) {
 			line += fmt.Sprintf(" %4s %-18s", client, sums[workload][client])
 		}
 		fmt.Fprintln(text, strings.TrimRight(line, " "))
+	}
+}
+
+func writeWaitingPulls(text *strings.Builder, outcomes []outcome) {
+	most := map[string]int{}
+	for _, o := range outcomes {
+		for worker, count := range o.WaitingPulls {
+			most[worker] = max(most[worker], count)
+		}
+	}
+	var counts []string
+	for _, worker := range slices.Sorted(maps.Keys(most)) {
+		counts = append(counts, fmt.Sprint(worker, " ", most[worker]))
+	}
+	if len(counts) > 0 {
+		fmt.Fprintln(text, "  most waiting pull requests:", strings.Join(counts, ", "))
 	}
 }
 
