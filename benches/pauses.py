@@ -5,6 +5,7 @@ import argparse
 import json
 import os
 import pathlib
+import shutil
 import statistics
 import subprocess
 import time
@@ -12,7 +13,7 @@ import time
 HERE = pathlib.Path(__file__).resolve().parent
 BUILD = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent / "target"))
 CLUSTERS = ("ours", "Go", "mixed")
-LANGUAGES = ("go", "js", "py")
+LANGUAGES = ("go", "js", "py", "java")
 # Each column has a figure for each of its clients: the longest pause of its workloads.
 COLUMNS = {
     "Publish, put, lock": (LANGUAGES, ("publisher", "put", "lock")),
@@ -36,9 +37,10 @@ def measure(cluster, options):
         "Go": (options.go, go),
         "mixed": (f"{options.ours},{options.go}", f"n1, n3: Go {go}; n0, n2, leafnode: {options.build}"),
     }[cluster]
-    directory = options.results / cluster
-    (directory / "report.json").unlink(missing_ok=True)
-    settings = ["--interval", options.interval, "--patience", options.patience]
+    if not options.events and (options.results / cluster).exists():
+        shutil.rmtree(options.results / cluster)
+    directory = options.results / cluster / str(time.time_ns())
+    settings = ["--interval", options.interval, "--patience", options.patience, "--events", options.events]
     loads = [os.getloadavg()[0]]
     # Findings make its exit code 1, and belong in the table.
     with subprocess.Popen([HERE.parent / "tests/soak/run", "--servers", binaries, "--directory", directory, *settings]) as soak:
@@ -46,8 +48,22 @@ def measure(cluster, options):
             time.sleep(5)
             loads.append(os.getloadavg()[0])
     load = f"{statistics.mean(loads):.1f} (at most {max(loads):.1f}) on {os.cpu_count()} processors"
-    conditions = [cluster, servers, time.strftime("%F"), options.interval, options.patience, load]
+    conditions = [cluster, servers, options.events.replace(",", ", ") or "all", time.strftime("%F"), options.interval, options.patience, load]
     (directory / "conditions.json").write_text(json.dumps(conditions))
+
+
+def load(directory):
+    """Returns the conditions, events and findings of a cluster's runs. A later run replaces the scenarios that it repeats."""
+    conditions, events, findings = [], [], []
+    for path in sorted(directory.glob("*/conditions.json")):
+        report = json.loads(path.with_name("report.json").read_text())
+        if not report["IsComplete"] or not report["Events"]:
+            raise SystemExit(f"the run in {path.parent} is not complete")
+        repeated = {event["Scenario"] for event in report["Events"]}
+        conditions.append(json.loads(path.read_text()))
+        events = [event for event in events if event["Scenario"] not in repeated] + report["Events"]
+        findings += report["Findings"] or []
+    return {"conditions": conditions, "events": events, "findings": findings}
 
 
 def table(head, rows):
@@ -55,13 +71,22 @@ def table(head, rows):
 
 
 def longest(events, client, workloads):
-    felt = max((event["Felt"][f"{client} {it}"] for event in events for it in workloads), key=lambda it: it["Pause"])
+    tracks = [f"{client} {it}" for it in workloads]
+    samples = [event["Felt"][track] for event in events for track in tracks if track in event["Felt"]]
+    if not samples:
+        return "–"
+    felt = max(samples, key=lambda it: it["Pause"])
     pause = felt["Pause"]
     return (">" if felt["Stalled"] else "") + (f"{pause:.1f}" if pause < 9.95 else f"{pause:.0f}")
 
 
 def pauses(events):
     return [" / ".join(longest(events, client, workloads) for client in clients) for clients, workloads in COLUMNS.values()]
+
+
+def waiting_pulls(events, workload):
+    samples = [event["WaitingPulls"] for event in events if event["WaitingPulls"]]
+    return " / ".join(str(max((it.get(f"{language} {workload}", 0) for it in samples), default="–")) for language in LANGUAGES)
 
 
 def counts(events):
@@ -71,31 +96,33 @@ def counts(events):
     failed = [event["Health"][event["Victim"]]["FailedAfter"] for event in events if event["Victim"]]
     failed = [seconds for seconds in failed if seconds is not None]
     readers = min(event["ReadersOnVictim"] for event in events)
-    return [len(events), ", ".join(victims), readers or "", *sums, f"{falsely:.0f}", f"{max(failed):.0f}" if failed else "never"]
+    pulls = [waiting_pulls(events, workload) for workload in ("worker", "idle-worker")]
+    return [len(events), ", ".join(victims), readers or "", *sums, *pulls, f"{falsely:.0f}", f"{max(failed):.0f}" if failed else "never"]
 
 
 def render(options):
-    def read(name):
-        return {cluster: json.loads((options.results / cluster / name).read_text()) for cluster in CLUSTERS}
-
-    reports = read("report.json")
-    names = dict.fromkeys(event["Name"] for report in reports.values() for event in report["Events"] or [])
+    reports = {cluster: report for cluster in CLUSTERS if (report := load(options.results / cluster))["events"]}
+    if missing := [it for it in ("ours", "Go") if it not in reports]:
+        raise SystemExit(f"no table yet: there are no results for {', '.join(missing)}")
+    names = dict.fromkeys(event["Name"] for event in reports["Go"]["events"])
 
     def rows(cells):
         for name in names:
             for cluster, report in reports.items():
-                events = [event for event in report["Events"] or [] if event["Name"] == name]
-                if not events or not report["IsComplete"]:
-                    raise SystemExit(f"the run on {cluster} is not complete")
+                events = [event for event in report["events"] if event["Name"] == name]
+                if not events:
+                    raise SystemExit(f"the runs on {cluster} lack the event {name}")
                 yield [f"**{name}**" if cluster == CLUSTERS[0] else "", cluster, *cells(events)]
 
+    conditions = [row for report in reports.values() for row in report["conditions"]]
+    pulls = ["Waiting pulls, busy worker", "Waiting pulls, idle worker"]
     health = ["`/healthz` passes, publishes fail (s)", "Victim's `/healthz` fails after (s)"]
     return (HERE / "pauses.template").read_text().format(
-        conditions=table(["Cluster", "Servers", "Date", "Rest", "Patience", "Load average"], read("conditions.json").values()),
+        conditions=table(["Cluster", "Servers", "Events", "Date", "Rest", "Patience", "Load average"], conditions),
         note=options.note,
         pauses=table(["Event", "Cluster", *COLUMNS], rows(pauses)),
-        counts=table(["Event", "Cluster", "Times", "Victim", "Readers moved to it, of 6", *COUNTS, *health], rows(counts)),
-        findings="\n".join(f"* {it.split(' ', 1)[1]}" for it in reports["ours"]["Findings"] or []) or "None.",
+        counts=table(["Event", "Cluster", "Times", "Victim", "Readers moved to it, of 8", *COUNTS, *pulls, *health], rows(counts)),
+        findings="\n".join(f"* {it.split(' ', 1)[1]}" for it in reports["ours"]["findings"]) or "None.",
     )
 
 
@@ -108,12 +135,11 @@ def main():
     parser.add_argument("--interval", default="50ms", help="the rest between two operations of a workload")
     parser.add_argument("--patience", default="100s", help="how long the soak waits for a workload")
     parser.add_argument("--only", nargs="*", choices=CLUSTERS, default=CLUSTERS, help="keep the last results of the others")
+    parser.add_argument("--events", default="", help="repeat only these events of the soak, and keep the last results of the others")
     parser.add_argument("--results", type=pathlib.Path, default=BUILD / "pauses")
     options = parser.parse_args()
     for cluster in options.only:
         measure(cluster, options)
-    if missing := [it for it in CLUSTERS if not (options.results / it / "conditions.json").exists()]:
-        raise SystemExit(f"no table yet: there are no results for {', '.join(missing)}")
     (HERE / "PAUSES.md").write_text(render(options))
 
 
