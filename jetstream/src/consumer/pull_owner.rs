@@ -373,8 +373,11 @@ impl PullOwner {
             self.resend_by(now);
             return StatusAction::Withhold;
         }
-        if is_interruption && (tag.is_some() || position.is_some()) {
-            self.resend_by(now + RESEND_DELAY);
+        if is_interruption {
+            // Without a tag or an open request, the status is for a request that has ended.
+            if tag.is_some() || position.is_some() {
+                self.resend_by(now + RESEND_DELAY);
+            }
             return StatusAction::Withhold;
         }
 

@@ -63,7 +63,10 @@ enum Content {
     Pull(Message, PullRequest),
     OwnedPull(PullTag, PullRequest),
     /// A pull request that a former leader had accepted, with the status that ends the request.
-    Interrupted(String),
+    Interrupted {
+        status: String,
+        is_awaited: bool,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -115,7 +118,8 @@ impl Unserved {
         if request.tag.is_some() {
             status.insert_str(status.len() - "\r\n".len(), pin_fields);
         }
-        Unserved { reply: request.reply, content: Content::Interrupted(status) }
+        let is_awaited = request.tag.is_some() && request.left.is_some();
+        Unserved { reply: request.reply, content: Content::Interrupted { status, is_awaited } }
     }
 
     /// About the bytes of memory that the request takes.
@@ -125,7 +129,7 @@ impl Unserved {
                 message.subject.len() + message.header.len() + message.payload.len()
             }
             Content::OwnedPull(..) => 0,
-            Content::Interrupted(status) => status.len(),
+            Content::Interrupted { status, .. } => status.len(),
         };
         size_of::<Unserved>() + self.reply.len() + content
     }
@@ -136,6 +140,13 @@ impl Unserved {
             return None;
         };
         Some(Duration::from_nanos(request.expires?.max(0).unsigned_abs()))
+    }
+
+    /// The reply subject of an interrupted request whose client may be reconnecting, and may still
+    /// count on the request afterwards: one with an owner and heartbeats.
+    pub fn awaited_reply(&self) -> Option<&[u8]> {
+        matches!(self.content, Content::Interrupted { is_awaited: true, .. })
+            .then_some(&self.reply[..])
     }
 
     /// Whether the request should wait for the end of a failure.
@@ -160,7 +171,7 @@ impl Unserved {
                 let left = has_heartbeats.then_some((request.batch, request.max_bytes.max(0)));
                 self.send_status(&leadership_change(left, Some(*tag)), send);
             }
-            Content::Interrupted(status) => self.send_status(status, send),
+            Content::Interrupted { status, .. } => self.send_status(status, send),
         }
     }
 
@@ -171,7 +182,7 @@ impl Unserved {
             // A client may take any reply to an acknowledgement for its confirmation.
             Content::Acknowledgement(_) => return,
             _ if failure == Failure::Deleted => CONSUMER_DELETED.to_owned(),
-            Content::Interrupted(_) => return self.forward(send),
+            Content::Interrupted { .. } => return self.forward(send),
             // The owner repeats the request until the request expires.
             Content::OwnedPull(..) if self.waits_through(failure) && expires.is_some() => {
                 return self.forward(send);

@@ -35,11 +35,18 @@ const MAX_BYTES: usize = if cfg!(test) { 256 << 10 } else { 8 << 20 };
 /// How often leaders are looked for, and for how many consumers each time.
 const INTERVAL: Time = Time::from_millis(5);
 const MAX_CHECKED: usize = 256;
+/// How long a client that has reconnected may pull again by itself, before it gets the status that
+/// ends its former request. The owner of the new request withholds that status.
+const RECONNECT_GRACE: Time = Time::from_millis(500);
+/// How often the inbox of a client that is away is looked up.
+const AWAY_INTERVAL: Time = Time::from_millis(100);
 
 struct Held {
     request: Unserved,
     since: Time,
     until: Time,
+    /// When the inbox of an [awaited](Unserved::awaited_reply) status last had no subscription.
+    away_at: Option<Time>,
 }
 
 /// The held requests of one shard; see the module.
@@ -190,7 +197,7 @@ impl HeldRequests {
         let account = &consumer.account;
         let bytes = self.bytes_by_account.get(account).unwrap_or(&0) + request.size();
         let wait = request.expires().map_or(MAX_WAIT, |expires| expires.min(MAX_WAIT));
-        let held = Held { request, since: cx.time, until: cx.time + wait };
+        let held = Held { request, since: cx.time, until: cx.time + wait, away_at: None };
         if bytes > MAX_BYTES {
             cx.out.warn_rate_limited(&format!(
                 "JetStream drops requests of account '{account}': too many wait for consumer leaders"
@@ -230,10 +237,14 @@ impl HeldRequests {
         let Some(bytes) = self.bytes_by_account.get_mut(&consumer.account) else { return };
 
         let leader = find_leader(&consumer, cx);
-        let waits = |held: &Held| {
-            limit < held.until && leader.is_err_and(|failure| held.request.waits_through(failure))
+        let (account, now, out) = (&consumer.account, cx.time, &*cx.out);
+        let is_due = |held: &mut Held| match leader {
+            _ if held.until <= limit => true,
+            Ok(()) => !held.waits_for_client(account, now, out),
+            Err(failure) => !held.request.waits_through(failure),
         };
-        for held in requests.extract_if(.., |held| !waits(held)) {
+        let due: Vec<Held> = requests.extract_if(.., is_due).collect();
+        for held in due {
             *bytes -= held.request.size();
             held.end(&consumer, leader, cx);
         }
@@ -250,6 +261,16 @@ impl HeldRequests {
 }
 
 impl Held {
+    /// Whether the client is away or has only just returned, as after a crash of its own server.
+    fn waits_for_client(&mut self, account: &str, now: Time, out: &dyn Host) -> bool {
+        if self.away_at.is_none_or(|at| at + AWAY_INTERVAL <= now)
+            && self.request.awaited_reply().is_some_and(|reply| !out.has_interest(account, reply))
+        {
+            self.away_at = Some(now);
+        }
+        self.away_at.is_some_and(|at| now < at + RECONNECT_GRACE)
+    }
+
     fn end(self, consumer: &Asset, leader: Result<(), Failure>, cx: &mut ClusterContext<'_>) {
         let account = &consumer.account;
         let waited = cx.time.saturating_sub(self.since);

@@ -131,6 +131,30 @@ fn a_request_ends_once_although_two_leaders_have_held_it() {
     assert_eq!(statuses, [format!("NATS/1.0 408 Request Timeout\r\n{counts}")]);
 }
 
+/// The Java client does not pull after a reconnect, and waited 73 s for missed heartbeats.
+#[test]
+fn a_client_whose_own_server_has_led_is_told_after_its_reconnect_unless_it_pulls_again() {
+    for pulls_again in [false, true] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        cluster.hand_over("S.c", 0);
+        let former = cluster.pull_at(0, "c", "worker", long_pull(5));
+        cluster.seconds(1);
+        cluster.kill(0, false);
+        cluster.unsubscribe(former);
+        cluster.seconds(3);
+
+        let inbox = cluster.subscribe(1, "worker");
+        cluster.run_for(Duration::from_millis(200));
+        if pulls_again {
+            cluster.publish(1, NEXT, "worker", "", &long_pull(5).to_string());
+        }
+        cluster.seconds(5);
+        let expected = Vec::from_iter((!pulls_again).then_some("409 Leadership Change"));
+        assert_eq!(received(&mut cluster, inbox), expected);
+    }
+}
+
 /// The heartbeats waited behind the deliveries, so the owner sent the request again.
 #[test]
 fn a_request_whose_deliveries_are_slow_to_commit_is_served_once() {
