@@ -323,12 +323,16 @@ fn an_importer_configures_dead_letters_only_on_subjects_that_it_imports() {
             exports: [{ service: "$JS.API.CONSUMER.CREATE.S.>" }, { service: dead.a }] }
         A { users: [{ user: a, password: p }], imports: [
             { service: { account: V, subject: "$JS.API.CONSUMER.CREATE.S.>" }, to: "create.>" }
-            { service: { account: V, subject: dead.a } }] }
+            { service: { account: V, subject: dead.a } }]
+            exports: [{ service: "create.>" }] }
+        Z { users: [{ user: z, password: p }], imports: [{ service: { account: A, subject: "create.>" } }] }
     }"#;
     let server = single_leaf("S", Some(""), accounts, String::new());
     server.client_as(0, "v").create_stream(json!({ "name": "S" }));
-    let mut importer = server.client_as(0, "a");
-    for (subject, code) in [("price.x", 10003), ("dead.a", 0)] {
+    for (user, subject, code) in
+        [("a", "price.x", 10003), ("z", "dead.a", 10003), ("a", "dead.a", 0)]
+    {
+        let mut importer = server.client_as(0, user);
         let metadata = json!({ "dead_letter_subject": subject });
         let config = json!({ "name": "c", "ack_policy": "explicit", "metadata": metadata });
         let request = json!({ "stream_name": "S", "config": config });
