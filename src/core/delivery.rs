@@ -42,6 +42,7 @@ use conversions::Conversions;
 use encoding::stage_message;
 use eventloop::Stager;
 use jetstream::admission::{Cause, Via};
+use jetstream::consumer::subjects::is_pull_with_any_prefix;
 use links::{ForwardedTraffic, LinkTargets, add_expected_link, add_link, target};
 use parser::encode::decimal;
 use queues::{QueueLookups, device_with_room};
@@ -294,6 +295,8 @@ pub struct CachedMatch {
     generation: u64,
     subject: Vec<u8>,
     matches: Arc<Matches<Arc<Subscription>>>,
+    /// Whether the subject is that of a pull request, so that other requests need not be searched.
+    pub(crate) is_pull: bool,
 }
 
 impl CachedMatch {
@@ -449,6 +452,8 @@ impl Fanout {
         self.make_room_for(subject, &matches);
         self.slot_tags[at] = SlotTags { cached: tag, candidate: tag };
 
+        let is_pull = is_pull_with_any_prefix(subject);
+
         // Reuse the memory of the old entry, unless a connection still holds it.
         let slot = &mut self.cache[at];
         if let Some(cached) = slot
@@ -457,12 +462,19 @@ impl Fanout {
             old.account = account.id;
             old.generation = generation;
             old.matches = matches;
+            old.is_pull = is_pull;
             subject.clone_into(&mut old.subject);
             return cached.clone();
         }
         let subject = subject.to_vec();
-        slot.insert(Arc::new(CachedMatch { account: account.id, generation, subject, matches }))
-            .clone()
+        slot.insert(Arc::new(CachedMatch {
+            account: account.id,
+            generation,
+            subject,
+            matches,
+            is_pull,
+        }))
+        .clone()
     }
 
     /// Counts a result that is about to be cached, and empties the caches first if they are full.

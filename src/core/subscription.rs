@@ -116,11 +116,13 @@ impl Subscription {
         matches!(&self.to, Destination::Internal(endpoint) if endpoint.stores())
     }
 
+    #[inline]
     fn sid_start(&self) -> usize {
         self.subject_len as usize + self.queue_len.saturating_sub(1) as usize
     }
 
     /// The client's id of the subscription with a blank on both sides, as it stands in `MSG`.
+    #[inline]
     pub fn framed_sid(&self) -> &[u8] {
         &self.text[self.sid_start()..]
     }
@@ -153,6 +155,7 @@ impl Subscription {
     }
 
     /// The auto-unsubscribe limit, or zero.
+    #[inline]
     pub fn max(&self) -> i64 {
         self.max.load(Ordering::Relaxed)
     }
@@ -163,6 +166,7 @@ impl Subscription {
     }
 
     /// Counts one delivery; returns the count with it.
+    #[inline]
     pub fn count(&self) -> i64 {
         self.delivered.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -193,6 +197,7 @@ impl Subscription {
     }
 
     /// Whether it has ended.
+    #[inline]
     pub fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Relaxed)
     }

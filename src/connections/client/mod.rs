@@ -835,14 +835,14 @@ impl Client {
         if self.admit(own, io, p, trace).is_err() {
             return;
         }
+
+        let memo = self.memo.take().filter(|memo| memo.is_for(&self.account, p.subject));
         if !p.reply.is_empty()
-            && is_pull_with_any_prefix(p.subject)
+            && memo.as_ref().map_or_else(|| is_pull_with_any_prefix(p.subject), |it| it.is_pull)
             && self.publish_pull(fanout, io, p)
         {
             return;
         }
-
-        let memo = self.memo.take().filter(|memo| memo.is_for(&self.account, p.subject));
         // With no match, only a reply subject or a reply that is routed back over a link needs more
         // work.
         if memo.as_ref().is_some_and(|memo| memo.matches().is_empty())

@@ -310,6 +310,7 @@ impl ClientShared {
     }
 
     /// The flags that delivery needs.
+    #[inline]
     pub fn traits(&self) -> Traits {
         Traits(self.traits.load(Ordering::Relaxed))
     }
