@@ -194,11 +194,16 @@ fn allocations_after(mut cluster: TestCluster, rounds: usize) -> i64 {
             cluster.api(0, &format!("CONSUMER.CREATE.{name}.{name}"), &request);
             cluster.ask(0, &name, "job").expect("an acknowledgement");
             let pull = format!("$JS.API.CONSUMER.MSG.NEXT.{name}.{name}");
-            cluster.ask(0, &pull, "2").expect("a delivery");
+            let worker = cluster.subscribe(0, "_INBOX.worker");
+            cluster.publish(0, &pull, "_INBOX.worker", "", "2");
+            cluster.seconds(1);
+            assert_eq!(cluster.take(worker).len(), 1, "deliveries");
             if round % 2 == 0 {
                 cluster.api(0, &format!("CONSUMER.DELETE.{name}.{name}"), "");
             }
             cluster.api(0, &format!("STREAM.DELETE.{name}"), "");
+            // The owner of the pull request lasts as long as the subscription.
+            cluster.unsubscribe(worker);
         }
     }
     cluster.seconds(200);
