@@ -305,7 +305,7 @@ impl Connection {
     /// Whether packet handling is suspended.
     pub(super) fn is_waiting(&self) -> bool {
         !matches!(self.stage, MqttPhase::AwaitsConnect | MqttPhase::Open)
-            || self.staged.is_full()
+            || self.staged.holds_packets()
             || self.held.is_some()
             || self.subscribing.as_ref().is_some_and(|subscribing| subscribing.holds_packets())
     }
@@ -360,6 +360,9 @@ impl Connection {
                         self.wait_for_retained(io);
                         break;
                     }
+                    if self.stage == MqttPhase::Open && self.makes_room_for(context, io, packet) {
+                        break;
+                    }
                     if is_limited && self.stage == MqttPhase::Open && !self.within_rate(io, packet)
                     {
                         more = true;
@@ -383,7 +386,7 @@ impl Connection {
             }
         }
 
-        if self.staged.is_full() || self.held.is_some() {
+        if self.staged.holds_packets() || self.held.is_some() {
             io.pause();
         }
         let at = io.stager.wall_nanos;

@@ -26,6 +26,7 @@ mod id_model;
 mod id_storage;
 mod id_writer;
 mod input;
+mod leftovers;
 pub(crate) mod message;
 pub mod names;
 mod owed_pubacks;

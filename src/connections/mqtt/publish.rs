@@ -12,14 +12,16 @@
 use super::api::{self, ApiResponse, code};
 use super::connection::{Connection, Event, ReactorContext, TIMER_HELD, TIMER_PUBRELS, Will};
 use super::held_requests::{HeldRequest, HeldRequests, Retried};
+use super::leftovers::Removals;
 use super::message::{self, MessageProperties, Published};
 use super::names::{
     IdHash, MESSAGES_PREFIX, RETAINED_PREFIX, STAGED as STAGED_STREAM, staging_prefix,
 };
 use super::pubrel_queue::CHECK_MS;
 use super::receiver::{
-    ACKED, CLEARED, IDS_STORED, RELEASED, RELEASED_CLEARED, RELEASED_RETAINED, RELEASED_STORED,
-    RELEASING, RETAINED, STAGED, STORED, STORED_TWICE, UNSTAGED, notify,
+    ACKED, CLEARED, IDS_STORED, LEFTOVER_FOUND, LEFTOVER_REMOVED, RELEASED, RELEASED_CLEARED,
+    RELEASED_RETAINED, RELEASED_STORED, RELEASING, RETAINED, STAGED, STAGED_AGAIN, STORED,
+    STORED_TWICE, UNSTAGED, notify,
 };
 use super::replies::ReplySubject;
 use super::retained::NewRetained;
@@ -41,7 +43,7 @@ use parser::mqtt::{
     decode, encode, packet_type,
 };
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Instant;
@@ -93,6 +95,8 @@ impl Untouched for Staged {
     fn untouched() -> &'static Staged {
         static NONE: Staged = Staged {
             is_used: false,
+            own_ids: BTreeSet::new(),
+            removals: Removals::NONE,
             responses: BTreeMap::new(),
             pubrels: Vec::new(),
             released: Vec::new(),
@@ -195,6 +199,9 @@ impl LastTopic {
 pub(super) struct Staged {
     /// This connection may have staged messages that are not yet released.
     pub is_used: bool,
+    /// The packet ids under which this connection has staged a message, until their PUBCOMP.
+    pub own_ids: BTreeSet<PacketId>,
+    pub removals: Removals,
     /// The staged messages that have used a grant of `allow_responses`, with the hashes of their
     /// subjects: an earlier message may be staged under the same id.
     responses: BTreeMap<PacketId, u64>,
@@ -216,9 +223,9 @@ pub(super) struct Staged {
 const MAX_PUBRELS: usize = 64;
 
 impl Staged {
-    /// Whether the client's packets must wait for PUBCOMPs.
-    pub(super) fn is_full(&self) -> bool {
-        self.pubrels.len() >= MAX_PUBRELS
+    /// Whether the client's packets must wait, for PUBCOMPs or for the removal of leftovers.
+    pub(super) fn holds_packets(&self) -> bool {
+        self.pubrels.len() >= MAX_PUBRELS || self.removals.are_pending()
     }
 }
 
@@ -653,7 +660,7 @@ impl Connection {
         self.client.account().sublist().subject_hash(&self.target.subject).bits()
     }
 
-    fn staging_subject(&self, id: PacketId) -> String {
+    pub(super) fn staging_subject(&self, id: PacketId) -> String {
         let client_id = self.peer.as_ref().map_or("", |peer| &peer.client_id);
         format!("{}{id}", staging_prefix(client_id))
     }
@@ -700,12 +707,13 @@ impl Connection {
         }
         self.staged.is_used = true;
         let subject = self.staging_subject(id);
-        let reply = self.reply(io, STAGED, id.get());
+        let what = if self.staged.own_ids.insert(id) { STAGED } else { STAGED_AGAIN };
+        let reply = self.reply(io, what, id.get());
         self.request(context, io, subject.as_bytes(), &reply, &header, packet.payload);
     }
 
     /// Sends a JetStream API request; the response arrives at [`Connection::replied`].
-    fn ask(
+    pub(super) fn ask(
         &mut self,
         context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
@@ -751,13 +759,14 @@ impl Connection {
 
     /// Sends a PUBCOMP for each PUBREL with this id.
     fn complete(&mut self, io: &mut Io<'_>, id: PacketId, reason: u8) {
-        let was_full = self.staged.is_full();
+        let was_holding = self.staged.holds_packets();
+        self.staged.own_ids.remove(&id);
         let before = self.staged.pubrels.len();
         self.staged.pubrels.retain(|other| *other != id);
         for _ in self.staged.pubrels.len()..before {
             self.acknowledge(io, packet_type::PUBCOMP, id, reason);
         }
-        if was_full && !self.is_waiting() {
+        if was_holding && !self.is_waiting() {
             io.resume();
         }
     }
@@ -790,6 +799,12 @@ impl Connection {
 
         let Some(id) = PacketId::new(id) else { return };
         match (what, response) {
+            (STAGED, Err(failure)) if failure.is_subject_taken() => {
+                self.leftover_refused(context, io, id);
+            }
+            (LEFTOVER_FOUND | LEFTOVER_REMOVED, response) => {
+                self.leftover_replied(context, io, id, response);
+            }
             (RELEASED, Ok(ApiResponse { message: Some(message), .. })) => {
                 self.release(context, own, io, id, &message);
             }

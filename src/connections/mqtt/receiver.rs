@@ -55,6 +55,12 @@ pub(super) const RETAINED: u8 = b't';
 pub(super) const CLEARED: u8 = b'e';
 /// Request kind: a QoS 2 message is staged until its PUBREL.
 pub(super) const STAGED: u8 = b'r';
+/// Request kind: a QoS 2 message is staged, unless this connection has staged the message before.
+pub(super) const STAGED_AGAIN: u8 = b's';
+/// Request kind: the message that an earlier connection has staged under a packet id is loaded.
+pub(super) const LEFTOVER_FOUND: u8 = b'o';
+/// Request kind: the message that an earlier connection has staged is deleted.
+pub(super) const LEFTOVER_REMOVED: u8 = b'x';
 /// Request kind: a staged message is loaded after its PUBREL.
 pub(super) const RELEASED: u8 = b'g';
 /// Request kind: a released message is stored for subscribers.
@@ -794,11 +800,13 @@ fn respond(
         return;
     }
 
-    let needs_only_ack = matches!(*what, STORED | STORED_TWICE | RETAINED | CLEARED | STAGED);
+    let needs_only_ack =
+        matches!(*what, STORED | STORED_TWICE | RETAINED | CLEARED | STAGED | STAGED_AGAIN);
     // A repeated packet may be staged already. If its PUBREC went through the reactor, later PUBRECs
     // would overtake it, and the client would release the later messages first.
     let was_staged = || {
-        *what == STAGED && api::ApiResponse::read(payload).is_err_and(|it| it.is_subject_taken())
+        *what == STAGED_AGAIN
+            && api::ApiResponse::read(payload).is_err_and(|it| it.is_subject_taken())
     };
     if !needs_only_ack || !(api::is_stored(payload) || was_staged()) {
         return notify(&session, Event::Answer { what: *what, id, response: payload.into() });
@@ -806,7 +814,7 @@ fn respond(
 
     let reply = match *what {
         STORED => Some(packet_type::PUBACK),
-        STAGED => Some(packet_type::PUBREC),
+        STAGED | STAGED_AGAIN => Some(packet_type::PUBREC),
         _ => (id > 0 && session.confirm_one_of_two(id)).then_some(packet_type::PUBACK),
     };
     if let (Some(packet), Some(id)) = (reply, PacketId::new(id)) {

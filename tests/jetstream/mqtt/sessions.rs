@@ -166,6 +166,39 @@ fn a_session_ends_with_what_its_earlier_connections_have_staged() {
     assert_eq!(reader.message().payload, "new");
 }
 
+/// The message was confirmed and dropped, and the leftover was delivered in its place.
+#[test]
+fn a_staged_message_of_an_earlier_connection_displaces_no_message() {
+    const FIRST_ATTEMPT: u8 = 4;
+    const REPETITION: u8 = 12;
+    let server = start("", "");
+    let mut reader = Device::connect(&server, &Hello::clean("reader"));
+    reader.subscribe(&[("t", 0)]);
+    let connect = || Device::connect(&server, &Hello::new("device"));
+
+    // Some clients repeat a packet without the DUP flag.
+    for attempts in [&[REPETITION][..], &[FIRST_ATTEMPT, REPETITION], &[FIRST_ATTEMPT; 2]] {
+        let mut device = connect();
+        device.send(device.publish_packet("t", FIRST_ATTEMPT, 1, &[], b"leftover"));
+        device.expect(0x50);
+        device.leave();
+
+        let (last, refused) = attempts.split_last().unwrap();
+        for flags in refused {
+            let mut device = connect();
+            device.send(device.publish_packet("t", *flags, 1, &[], b"new"));
+            device.expect_end();
+        }
+        let mut device = connect();
+        device.send(device.publish_packet("t", *last, 1, &[], b"new"));
+        device.expect(0x50);
+        device.send([0x62, 2, 0, 1]);
+        device.expect(0x70);
+        device.leave();
+        assert_eq!(reader.message().payload, "new", "{attempts:?}");
+    }
+}
+
 #[test]
 fn the_held_packet_id_of_an_ended_subscription_is_released() {
     let server = start("ack_wait: 1h", "");

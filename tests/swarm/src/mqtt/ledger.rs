@@ -31,7 +31,6 @@ struct Published {
     topic: String,
     qos: u8,
     retain: bool,
-    packet_id: u16,
     is_clearing: bool,
     sent: Moment,
     /// When the PUBACK or PUBCOMP arrived.
@@ -210,7 +209,6 @@ impl MqttLedger {
             topic: publication.topic.clone(),
             qos: publication.qos,
             retain: publication.retain,
-            packet_id: publication.id,
             is_clearing: publication.payload.is_empty(),
             sent,
             exposure: self.exposure,
@@ -313,20 +311,6 @@ impl MqttLedger {
         latest
     }
 
-    /// What a known defect needs to know about a lost message.
-    fn history_of(&self, id: usize) -> &'static str {
-        let message = &self.messages[id];
-        let may_be_staged = |earlier: &Published| {
-            (earlier.qos, message.qos) == (2, 2)
-                && (&earlier.publisher, earlier.packet_id)
-                    == (&message.publisher, message.packet_id)
-                && earlier.was_repeated
-                && !self.is_alone
-        };
-        let has_predecessor = self.messages[..id].iter().any(may_be_staged);
-        if has_predecessor { ", which has the packet id of a repeated message" } else { "" }
-    }
-
     /// Checks that the devices have got all that they are owed. An error may be transient.
     pub(crate) fn verify_deliveries(&self) -> Checked {
         for subscription in &self.subscriptions {
@@ -340,10 +324,9 @@ impl MqttLedger {
                     !is_owed || members.iter().any(|it| message.receipts.contains_key(*it)),
                     NotDelivered,
                     MQTT,
-                    "{filter} of {device} has not got message {id} ({}, QoS {}){}",
+                    "{filter} of {device} has not got message {id} ({}, QoS {})",
                     message.topic,
-                    message.qos,
-                    self.history_of(id)
+                    message.qos
                 );
             }
         }
