@@ -1,7 +1,5 @@
 //! The `nats-server` command.
 
-#![forbid(unsafe_code)]
-
 use nats_server::base::config::cli::{self, Action, Exit};
 use nats_server::base::config::environment::ProcessEnvironment;
 use nats_server::base::jwt::VerifiedClaims;
@@ -14,6 +12,22 @@ use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
+
+/// The linker takes these definitions before those of the C library. musl's `memmove` would bring
+/// its `memcpy` along, so both are replaced.
+#[cfg(all(target_env = "musl", target_arch = "x86_64"))]
+#[expect(unsafe_code, reason = "only assembly can give a function several names")]
+mod memory_functions {
+    use nats_server::base::process::memory_functions::{compare, copy};
+
+    std::arch::global_asm!(
+        ".globl memcpy, memmove, memcmp, bcmp",
+        "memcpy: memmove: jmp {copy}",
+        "memcmp: bcmp: jmp {compare}",
+        copy = sym copy,
+        compare = sym compare,
+    );
+}
 
 fn main() -> ExitCode {
     allocator::declare_global();

@@ -17,6 +17,8 @@ pub mod banner;
 pub(crate) mod errno;
 pub mod host;
 pub mod limits;
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+pub mod memory_functions;
 pub(crate) mod notify;
 pub(crate) mod panic;
 pub(crate) mod pid_file;
