@@ -326,12 +326,12 @@ impl Fanout {
         let owned = OwnedMessage::new(b"", body.as_bytes());
         let origin = Origin::internal(Kind::JetStream, 0, Cause::Answer);
         let error = owned.message(reply, b"");
-        // The error is not part of the request's trace.
-        let tracer = self.tracer.take();
+        // The error is not part of the request's trace, and returns through the request's imports.
+        let (tracer, hops) = (self.tracer.take(), std::mem::take(&mut self.hops));
         let any = !reply.is_empty()
             && may_enter(account, &origin, &error)
             && self.deliver(stager, account, &origin, &error, &mut || owned.payload()).any;
-        self.tracer = tracer;
+        (self.tracer, self.hops) = (tracer, hops);
         any
     }
 
