@@ -1,4 +1,5 @@
-//! How much this server's clients and push consumers may send to a stream ahead of its leader (docs/cluster.md).
+//! How much this server's clients and push consumers may send to a stream ahead of its leader
+//! (docs/cluster-reference.md).
 
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Seeded faults against four real servers under all workloads at once (docs/cluster.md).
+//! Seeded faults against four real servers under all workloads at once (docs/development.md).
 //!
 //! A seed decides the faults, their targets and their lengths. It does not decide how the processes
 //! are scheduled or where streams are placed, so a failure may need several runs to show again.

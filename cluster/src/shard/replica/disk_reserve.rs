@@ -1,4 +1,4 @@
-//! Disk space that keeps RAFT groups working when disks are full (docs/cluster.md).
+//! Disk space that keeps RAFT groups working when disks are full (docs/clustering.md).
 //!
 //! Reading a replicated stream needs a leader, and purging it needs a log entry, so both need
 //! space. Each server allocates a file, and deletes it when its disk is nearly full

@@ -55,7 +55,7 @@ pub struct Run {
     /// What the left side showed after each step.
     pub observations: Vec<Value>,
     pub differences: Vec<Difference>,
-    /// The sentences of docs/compatibility.md that explained other differences.
+    /// The sentences of the manual that explained other differences.
     pub deliberate: BTreeSet<&'static str>,
     /// The sentences of the divergences after which a consumer was recreated.
     pub recreations: BTreeSet<&'static str>,

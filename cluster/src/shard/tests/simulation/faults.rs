@@ -335,7 +335,7 @@ impl Faults {
 }
 
 /// Flips a random bit of a stream's first block, unless that yields another valid record. No server
-/// repairs such a change of a subject's or header's length (docs/cluster.md, known gaps).
+/// repairs such a change of a subject's or header's length (docs/limitations.md).
 fn flip_detectable_bit(disk: &SimDisk, stream: &str, random: &mut Random) {
     let block = Path::new("/js/A/streams").join(stream).join("msgs/1.blk");
     let mut content = disk.read(&block).unwrap_or_default();

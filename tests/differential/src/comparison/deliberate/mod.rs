@@ -1,4 +1,4 @@
-//! The differences that are meant. Each quotes docs/compatibility.md, and is counted in the report.
+//! The differences that are meant. Each quotes the manual, and is counted in the report.
 //! In the modes with the Go server, ours is the left side.
 
 mod cluster;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 /// A documented difference, and how to recognise it.
 pub struct Deliberate {
-    /// Words of docs/compatibility.md.
+    /// Words of docs/differences.md or docs/compatibility.md.
     pub sentence: &'static str,
     pub effect: Effect,
     modes: &'static [Mode],
@@ -1291,7 +1291,10 @@ mod tests {
 
     #[test]
     fn every_deliberate_difference_is_documented() {
-        let page = include_str!("../../../../../docs/compatibility.md");
+        let page = concat!(
+            include_str!("../../../../../docs/differences.md"),
+            include_str!("../../../../../docs/compatibility.md"),
+        );
         let page = page.split_whitespace().collect::<Vec<_>>().join(" ");
         for entry in rules() {
             assert!(page.contains(entry.sentence), "{}", entry.sentence);
