@@ -152,7 +152,7 @@ function Frame({ session, onLogin, onLogOut, children }: FrameProps) {
       <main ref={main} tabIndex={-1}>
         {session.state === "reconnecting" && (
           <Notice tone="warn">
-            <b>The connection is lost, so what you see is stale.</b> The console goes on when the server is
+            <b>The connection is lost, so what you see is stale.</b> The console resumes when the server is
             back.
           </Notice>
         )}

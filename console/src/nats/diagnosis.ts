@@ -23,7 +23,7 @@ export const showsExhausted = (info: ConsumerInfo) => info.num_redelivered > inf
 export function diagnose(info: ConsumerInfo, hasExhausted = showsExhausted(info)): Verdict {
   const verdict = diagnoseFlow(info);
   if (!hasExhausted) return verdict;
-  const failed = "It has given up messages that reached its delivery limit.";
+  const failed = "The consumer has given up messages that reached its delivery limit.";
   if (verdict.tone === "bad" || info.paused) return { ...verdict, why: `${verdict.why} ${failed}` };
   return {
     label: "Failed messages",
@@ -48,7 +48,7 @@ function diagnoseFlow(info: ConsumerInfo): Verdict {
     return {
       label: "No leader",
       tone: "bad",
-      why: "Too few of its servers are online to elect a leader.",
+      why: "Too few of the consumer's servers are online to elect a leader.",
       advice: "Bring the missing servers back.",
     };
   if (info.paused)
@@ -56,7 +56,7 @@ function diagnoseFlow(info: ConsumerInfo): Verdict {
       label: "Paused",
       tone: "warn",
       why: `It is paused until ${localTime(config.pause_until ?? "")}.`,
-      advice: "Resume it to deliver messages again.",
+      advice: "Resume the consumer to deliver messages again.",
     };
   if (letters?.waiting && letters.last_error)
     return {
@@ -69,12 +69,12 @@ function diagnoseFlow(info: ConsumerInfo): Verdict {
     return {
       label: "Up to date",
       tone: "good",
-      why: "No message waits for it.",
+      why: "No message is waiting for this consumer.",
     };
   if (limit > 0 && info.num_ack_pending >= limit && info.num_pending > 0)
     return {
       ...(isInTime ? { label: "At its limit", tone: "warn" } : { label: "Stalled", tone: "bad" }),
-      why: `Its limit of ${many(limit, "unacknowledged message")} is reached, so it delivers no new ones.`,
+      why: `Its limit of ${many(limit, "unacknowledged message")} is reached, so the consumer delivers no new messages.`,
       advice:
         "Look at the oldest unacknowledged message: the workers may fail on it. If they are only slow, raise the limit.",
     };
@@ -83,7 +83,7 @@ function diagnoseFlow(info: ConsumerInfo): Verdict {
       label: "No workers",
       tone: "bad",
       why: `Nobody subscribes to ${config.deliver_subject}, where it delivers.`,
-      advice: "Start the application that reads from it.",
+      advice: "Start the application that reads from this consumer.",
     };
   if (
     !config.deliver_subject &&
@@ -95,20 +95,20 @@ function diagnoseFlow(info: ConsumerInfo): Verdict {
       label: "No workers",
       tone: "bad",
       why: "No client is asking it for messages.",
-      advice: "Start the application that reads from it, or see whether that hangs.",
+      advice: "Start the application that reads from this consumer, or check whether the application hangs.",
     };
   if (info.num_redelivered > 0 && info.num_ack_pending > 0)
     return {
       label: "Retrying",
       tone: "warn",
       why: `It had to deliver ${many(info.num_redelivered, "message")} more than once.`,
-      advice: `The workers reject messages, or need more than ${nanos(config.ack_wait ?? 0)} for one. Look at the oldest unacknowledged message.`,
+      advice: `The workers reject messages, or need more than ${nanos(config.ack_wait ?? 0)} for a message. Look at the oldest unacknowledged message.`,
     };
   if (info.num_held)
     return {
       label: "Keeping order",
       tone: "warn",
-      why: `It holds ${many(info.num_held, "message")} back until earlier ones of the same subjects are acknowledged.`,
+      why: `The consumer holds ${many(info.num_held, "message")} back until earlier messages of the same subjects are acknowledged.`,
     };
   if (info.num_pending > 0)
     return {
@@ -134,9 +134,13 @@ export function describeUnacked({ state, deliveries = 0 }: Unacked): Verdict {
         why: "It reached the delivery limit, and is not delivered again.",
       };
     case "held":
-      return { label: "Held", tone: "warn", why: "It waits for an earlier message of its subject." };
+      return { label: "Held", tone: "warn", why: "The message waits for an earlier message of its subject." };
     case "dead_letter":
-      return { label: "Failed", tone: "bad", why: "It waits until a stream has stored its dead letter." };
+      return {
+        label: "Failed",
+        tone: "bad",
+        why: "The message waits until a stream has stored its dead letter.",
+      };
     default:
       return { label: "Unacknowledged", tone: "warn", why: `It was delivered ${many(deliveries, "time")}.` };
   }
@@ -156,12 +160,20 @@ export function fate(info: ConsumerInfo, message: Stored, unacked?: Unacked | nu
     return {
       label: "Before its start",
       tone: "warn",
-      why: "It was set to start with later messages. To have this one processed, publish it again.",
+      why: "The consumer was set to start with later messages. To have this message processed, publish it again.",
     };
   if (config.ack_policy === "none")
-    return { label: "Passed", tone: "plain", why: "It has moved on, and takes no acknowledgements." };
+    return {
+      label: "Passed",
+      tone: "plain",
+      why: "The consumer has moved on, and takes no acknowledgements.",
+    };
   if (unacked === undefined)
-    return { label: "Unknown", tone: "plain", why: "It has passed this message, which may have failed." };
+    return {
+      label: "Unknown",
+      tone: "plain",
+      why: "The consumer has passed this message, which may have failed.",
+    };
   return {
     label: "Finished",
     tone: "plain",

@@ -45,7 +45,7 @@ export class Requests {
       callback: (error, msg) => {
         if (!error) return this.#pending.get(msg.subject)?.take(fromWire(msg));
         const advice =
-          ", where replies arrive. If it has an inbox prefix of its own, log in again and enter that under “Advanced”.";
+          ", where replies arrive. If the user has its own inbox prefix, log in again and enter the prefix under “Advanced”.";
         this.#inboxRefusal = Refusal.of("subscribe", `${inboxPrefix}.>`, advice);
         for (const pending of this.#pending.values()) pending.fail(this.#inboxRefusal);
       },

@@ -56,7 +56,7 @@ export function LoginForm({ onLogin }: { onLogin(session: Session): void }) {
       {method === "Creds file" && (
         <>
           <FileInput label="Creds file" set={setFile} />
-          <small>Its key signs in the browser, and is not sent.</small>
+          <small>The file's key signs in the browser, and is not sent.</small>
         </>
       )}
       {method === "None" && (

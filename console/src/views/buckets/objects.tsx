@@ -45,7 +45,7 @@ export function Objects() {
             run={() => store.delete(name)}
             done={`Deleted ${name}.`}
           >
-            <p>This removes the object for good.</p>
+            <p>This removes the object permanently.</p>
           </Change>
         </Action>
       </>
@@ -134,7 +134,7 @@ function Download({ store, info }: { store: ObjectStore; info: ObjectInfo }) {
   return (
     <div class="form">
       <Progress bytes={bytes} total={info.size} />
-      <Loaded query={query}>{() => <Notice tone="good">Downloaded, and its digest is right.</Notice>}</Loaded>
+      <Loaded query={query}>{() => <Notice tone="good">Downloaded, and the digest matches.</Notice>}</Loaded>
       <Command text={nats("object get", [store.bucket, info.name])} />
     </div>
   );

@@ -19,7 +19,7 @@ import { type Setting, metadata, quantity, text, words } from "../../ui/settings
 
 const ACK_WAIT = quantity("ack_wait", "Time to acknowledge", NANOS, 0, {
   placeholder: "30 s",
-  hint: "After it, a message is delivered again.",
+  hint: "An unacknowledged message is delivered again after this time.",
 });
 
 export const CONSUMER_SETTINGS: Setting[] = [
@@ -48,7 +48,7 @@ export const CONSUMER_SETTINGS: Setting[] = [
     write(config, typed) {
       if (config.backoff && typed !== ACK_WAIT.read(config))
         throw new Error(
-          "The list `backoff` sets the times of this consumer. Undo this, and edit that as JSON.",
+          "The list `backoff` sets the times of this consumer. Undo this change, and edit the list as JSON.",
         );
       return ACK_WAIT.write(config, typed);
     },
@@ -59,7 +59,7 @@ export const CONSUMER_SETTINGS: Setting[] = [
   quantity("max_deliver", "Delivery limit", PLAIN, -1, { hint: "How often one message is tried." }),
   metadata("dead_letter_subject", "Dead-letter subject", {
     placeholder: "none",
-    hint: "For messages that fail. A stream must store it.",
+    hint: "For messages that fail. A stream must store this subject.",
   }),
 ];
 
@@ -94,7 +94,7 @@ async function updateConsumer(session: Session, info: ConsumerInfo, config: Conf
 function lossOf(before: Config, after: Config): string | undefined {
   const kept = [filtersOf(after)].flat();
   if (!kept.includes(">") && filtersOf(before).some((filter) => !kept.includes(filter)))
-    return "It skips the subjects that it no longer reads. A stream with interest retention removes their messages.";
+    return "The consumer skips the subjects that it no longer reads. A stream with interest retention removes their messages.";
   const lifetime = (config: Config) => Number(config.inactive_threshold) || Infinity;
   if (lifetime(after) < lifetime(before))
     return "The server deletes the consumer once it has been idle for that long.";
@@ -133,7 +133,10 @@ export function Pause({ names }: Named) {
       run={(session) => session.api("CONSUMER.PAUSE", names, { pause_until: until() })}
       done={`Paused ${names[1]}.`}
     >
-      <p>It delivers nothing until the time is over or you resume it. The stream goes on storing messages.</p>
+      <p>
+        The consumer delivers nothing until the time is over or you resume it. The stream keeps storing
+        messages.
+      </p>
       <Input
         label="For"
         value={minutes}
@@ -152,7 +155,7 @@ export function Resume({ names }: Named) {
       run={(session) => session.api("CONSUMER.PAUSE", names, {})}
       done={`Resumed ${names[1]}.`}
     >
-      <p>It goes on where it has stopped.</p>
+      <p>The consumer continues where it stopped.</p>
     </Change>
   );
 }
@@ -170,8 +173,8 @@ export function Reset({ names }: Named) {
       done={`Reset ${names[1]}.`}
     >
       <p>
-        It delivers every message from this sequence on, also those that were acknowledged, and skips all
-        before it.
+        The consumer delivers every message from this sequence on, including acknowledged messages, and skips
+        all before it.
       </p>
       <Input
         label="Sequence"
@@ -194,8 +197,8 @@ export function DeleteConsumer({ names }: Named) {
       next={address("stream", { stream: names[0], tab: "consumers" })}
     >
       <p>
-        Its position is lost, and its workers get no more messages. A stream with interest retention also
-        removes what only this consumer was waiting for.
+        The consumer's position is lost, and its workers get no more messages. A stream with interest
+        retention also removes what only this consumer was waiting for.
       </p>
     </Change>
   );

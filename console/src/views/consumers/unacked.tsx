@@ -112,7 +112,7 @@ function Terminate({ info, unacked }: { info: ConsumerInfo; unacked: Unacked }) 
         has the message is not interrupted.{" "}
         {isKept
           ? "The message becomes a dead letter."
-          : "A work queue or an interest stream may then remove the message for good."}
+          : "A work queue or an interest stream may then remove the message permanently."}
       </p>
     </Change>
   );

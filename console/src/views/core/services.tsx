@@ -75,7 +75,7 @@ export function Services() {
             <Card>
               <Table
                 rows={pageOf(rows)}
-                empty="No service answers. Those that use a client library's service API appear here."
+                empty="No service answers. Services that use a client library's service API appear here."
                 columns={[
                   ["Service", (it) => it.service],
                   [

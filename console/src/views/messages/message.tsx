@@ -153,7 +153,7 @@ function Delete({ stream, message }: { stream: string; message: Stored }) {
       done={`Deleted message #${message.sequence}.`}
       next={address("stream", { stream })}
     >
-      <p>This removes the message for good, for all consumers.</p>
+      <p>This removes the message permanently, for all consumers.</p>
     </Change>
   );
 }

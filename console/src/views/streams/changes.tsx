@@ -119,7 +119,7 @@ export function PurgeStream({ stream }: { stream: string }) {
       }
       done={`Purged ${stream}.`}
     >
-      <p>This removes messages for good. The stream and its consumers stay.</p>
+      <p>This removes messages permanently. The stream and its consumers stay.</p>
       <div class="fields">
         <Input label="Only this subject" placeholder="all subjects" value={filter} set={setFilter} />
         <Input label="Newest messages to keep" placeholder="0" value={keep} set={setKeep} />
@@ -146,7 +146,7 @@ export function DeleteStream({
       next={address("streams")}
     >
       <p>
-        This removes the stream for good, with {many(state.messages, "message")} and{" "}
+        This removes the stream permanently, with {many(state.messages, "message")} and{" "}
         {many(state.consumer_count, "consumer")}.
       </p>
     </Change>

@@ -100,7 +100,10 @@ function Progress({ plan }: { plan: Plan }) {
         run={(session) => session.ask(`${BALANCE}.CANCEL`)}
         done="The queued moves are dropped."
       >
-        <p>Moves that are under way finish. The others are dropped, also those of an evacuation.</p>
+        <p>
+          Moves that are under way finish. The other moves are cancelled, including the moves of an
+          evacuation.
+        </p>
       </Change>
     </Action>
   );

@@ -61,7 +61,7 @@ export function Cluster() {
             >
               <p>
                 {status.meta_leader} hands the leadership of the cluster to another server. Streams and
-                consumers keep their leaders, and go on working.
+                consumers keep their leaders, and keep working.
               </p>
             </Change>
           </Action>
