@@ -173,11 +173,9 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         }
         let ConsumerApi { entry, request, cx } = self;
         let id = named(entry, request)?;
-        // An ephemeral consumer needs no sync: if it reappears, it soon expires. A durable needs the
-        // sync even with a `sync_interval`, or the journal would bring it back after a mere kill.
-        let outlives = entry.consumers.get(id).is_some_and(|it| {
-            it.consumer.config().is_durable() && it.consumer.store().is_in_files()
-        });
+        // The sync is needed even with a `sync_interval`, or the journal would bring the consumer back
+        // after a mere kill. A consumer without a durable name may have any `inactive_threshold`.
+        let outlives = entry.consumers.get(id).is_some_and(|it| it.consumer.store().is_in_files());
         if let Err(error) = entry.remove_consumer(id, cx) {
             // A restart may bring it back, so it stays known and the request can be repeated.
             let reason = Unusable::Unreadable(format!("its deletion has failed: {error}"));
