@@ -158,10 +158,25 @@ impl Consumer {
             self.propose_reset(first, self.run_after_reset(first));
         } else if let Some(before) = self.committed_state() {
             let dropped = self.dropped_since(before);
+            let exhausted = self.exhausted_dropped_since(before);
             self.propose_drops(dropped);
+            for stream in exhausted {
+                // With sequence 0, followers only forget the count of redeliveries.
+                self.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
+            }
         }
         self.effects.extend(started);
         Ok(())
+    }
+
+    /// The messages past `max_deliver` that the consumer has forgotten at its start, because the
+    /// stream begins after them.
+    fn exhausted_dropped_since(&self, before: &ConsumerState) -> Vec<StreamSequence> {
+        let forgotten = before.redelivered.keys().copied();
+        let forgotten = forgotten.take_while(|it| !self.progress.redelivered.contains_key(it));
+        // A consumer also forgets a tail that the stream has lost, whose sequences will be used again.
+        let passed = forgotten.take_while(|stream| *stream < self.progress.next_stream);
+        passed.filter(|stream| !before.pending.contains_key(stream)).collect()
     }
 
     /// Proposes to forget the messages that are pending in the store but were dropped because the
