@@ -229,10 +229,19 @@ impl Files {
 
         // The checksum depends on the stream's name, so a copy under another one does not match.
         let read = |file| self.disk().read_if_exists(&dir.join(file));
-        if let Some((meta, sum)) = read("meta.inf")?.zip(read("meta.sum")?) {
-            return Ok(sum == expected_sum(Path::new(label), &meta).as_bytes());
-        }
         let entries = self.disk().list(dir)?;
+        if let Some((meta, sum)) = read("meta.inf")?.zip(read("meta.sum")?) {
+            let expected = expected_sum(Path::new(label), &meta);
+            if sum == expected.as_bytes() {
+                return Ok(true);
+            }
+            // A power loss can tear metadata that was never synced. A copy has whole files, and a
+            // directory of messages.
+            let is_whole = !meta.is_empty() && sum.len() == expected.len();
+            if is_whole && entries.iter().any(|it| it.is_dir) {
+                return Ok(false);
+            }
+        }
         Ok(entries.iter().all(|it| paths::is_entry_of_stream(&it.name)))
     }
 
