@@ -367,13 +367,17 @@ impl FileStore {
         dir: &std::path::Path,
         index: u32,
     ) -> StoreResult<Option<AssetKey>> {
-        let Some(encryption) = &self.encryption else { return Ok(None) };
-        let context = format!("{}:{index}", self.config.name);
-        let random = &mut self.random;
-        let (key, file) = encryption.generate(&context, &mut |bytes| random.fill(bytes));
+        let Some((key, file)) = self.generate_key(index) else { return Ok(None) };
         let path = dir.join(format!("{index}.key"));
         self.write_key_file(&path, &file)?;
         Ok(Some(key))
+    }
+
+    /// A key for a new block, and the content of its file; `None` unless the store is encrypted.
+    pub(super) fn generate_key(&mut self, index: u32) -> Option<(AssetKey, Vec<u8>)> {
+        let context = format!("{}:{index}", self.config.name);
+        let random = &mut self.random;
+        Some(self.encryption.as_ref()?.generate(&context, &mut |bytes| random.fill(bytes)))
     }
 
     /// Writes a key file so that a power loss leaves all of it or none: a Go server cannot open a

@@ -15,7 +15,7 @@ use super::scan::{ScanItem, scan_verified};
 use super::subject_index::SubjectHash;
 use super::{FileStore, Totals};
 use crate::config::StoreCompression;
-use crate::disk::{DiskJob, OpenMode, remove_dir_if_exists};
+use crate::disk::{DiskJob, OpenMode, remove_dir_if_exists, write_new};
 use crate::store::deletes::DeleteBlock;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -150,8 +150,18 @@ impl FileStore {
 
         remove_dir_if_exists(disk.as_ref(), &staging).map_err(failed("remove", &staging))?;
         disk.create_dir_all(&staging).map_err(failed("create", &staging))?;
+        let mut swap = DiskJob::default();
+        let mut key = None;
+        if let Some((new_key, content)) = self.generate_key(index) {
+            // The job syncs the key, so that the shard does not wait for the disk.
+            let path = staging.join(format!("{index}.key.tmp"));
+            write_new(disk.as_ref(), &path, &content).map_err(failed("write", &path))?;
+            swap.sync_named(disk.clone(), path.clone());
+            swap.rename(disk.clone(), path, staging.join(format!("{index}.key")));
+            key = Some(new_key);
+        }
         // The block is renamed last, because its final name tells recovery to finish the purge.
-        let mut block = self.create_block_in(&staging, index, "blk.tmp", None)?;
+        let mut block = self.create_block_in(&staging, index, "blk.tmp", key)?;
         if last.seq > 0 {
             let record = super::record::NewRecord::tombstone(last.seq, last.timestamp);
             block.append(&record, self.cache.spare_tails()).ok_or(StoreError::MessageTooLarge)?;
@@ -160,7 +170,6 @@ impl FileStore {
         super::append::write_pending(disk.as_ref(), &path, &mut block)
             .map_err(failed("write", &path))?;
 
-        let mut swap = DiskJob::default();
         if let Some(content) = self.sources_content() {
             // The messages that hold the source positions are about to be purged.
             swap.replace_if_room(disk.clone(), self.paths.sources_db(), content);
