@@ -536,6 +536,9 @@ impl Complete {
         let update = |mut store: Box<dyn Store>| {
             if is_changed {
                 store.update_config(config.clone(), now)?;
+                // Also with a `sync_interval`: files with the backup's time of creation belong to the
+                // deleted stream, so a start would set them aside.
+                store.sync()?;
             }
             Ok(store)
         };
