@@ -53,6 +53,8 @@ pub struct Setup {
     pub extra_shards: usize,
     /// The longest delay of a message between servers, in milliseconds beyond the first.
     pub extra_delay: u64,
+    /// The longest time of a disk job, in milliseconds beyond the usual 4.
+    pub extra_job_time: u64,
     /// A snapshot replaces a RAFT log after this many entries; 0 for the default.
     pub compact_after: u64,
     /// Elections take about a second instead of the default 4 to 9 seconds.
@@ -91,6 +93,12 @@ pub(crate) enum Step {
     },
     /// Gets a message from the leader, or from any replica if `direct`.
     Get {
+        stream: String,
+        direct: bool,
+        request: Value,
+    },
+    /// Repeats a get through each server in turn, in the background, until the next check.
+    Poll {
         stream: String,
         direct: bool,
         request: Value,
@@ -182,6 +190,8 @@ pub(crate) struct Work {
     pub repeats_answers: bool,
     /// The size of a pull; 0 for 100.
     pub batch: u64,
+    /// The worker sends only so many pulls, as a script does; 0 for no limit.
+    pub pulls: u64,
     /// The lifetime of a pull in milliseconds; 0 for 30 seconds.
     pub expires: u64,
     /// All pulls have one reply subject, as with `Consume`. Otherwise each has its own, as with `Fetch`.

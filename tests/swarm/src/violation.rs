@@ -30,7 +30,7 @@ pub enum Kind {
     Redelivered,
     /// A consumer has nothing left to deliver, although the consumer owes a message.
     NotDelivered,
-    /// A consumer's `num_redelivered` or ack floor contradicts the deliveries and acknowledgements.
+    /// The info of a stream or consumer contradicts the messages, deliveries or acknowledgements.
     WrongCount,
     /// A mirror or source lacks a message of its origin.
     NotCopied,

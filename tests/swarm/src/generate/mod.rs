@@ -3,13 +3,15 @@
 //! Each seed enables a random subset of the operations, settings and faults. A feature that is
 //! enabled therefore occurs often, and no other feature suppresses it in every run (Groce et al.,
 //! "Swarm Testing", ISSTA 2012). Most defects need several steps that concern one stream, so a seed
-//! enables few features, and aims most steps and faults at `A`.
+//! enables few features, most often those of one [workload](workloads), and aims most steps and
+//! faults at `A`.
 //!
 //! The streams have fixed roles, so each message has one path into each stream: `A` and `B` take
 //! publishes, `M` mirrors `A`, `S` sources `A` or `M` and perhaps `B`, and `N` mirrors `S`.
 
 mod processes;
 mod vocabulary;
+mod workloads;
 
 pub use processes::generate_for_processes;
 
@@ -18,32 +20,34 @@ use crate::{Fault, Program, Setup};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use vocabulary::Table;
+use workloads::{WORKLOADS, Workload};
 
 type Operation = fn(&mut Generator);
 
-/// The operations. `true` marks the operations that need a cluster.
-const OPERATIONS: [(Operation, bool); 21] = [
-    (Generator::update_stream, false),
-    (Generator::change_retention, false),
-    (Generator::recreate_stream, false),
-    (Generator::purge, false),
-    (Generator::delete_message, false),
-    (Generator::put_and_delete, false),
-    (Generator::get, false),
-    (Generator::back_up_or_restore, false),
-    (Generator::add_consumer, false),
-    (Generator::update_consumer, false),
-    (Generator::change_filter, false),
-    (Generator::replace_consumer, false),
-    (Generator::reset_consumer, false),
-    (Generator::pause_consumer, false),
-    (Generator::change_worker, false),
-    (Generator::read, false),
-    (Generator::scale, true),
-    (Generator::scale_or_move, true),
-    (Generator::move_peers, true),
-    (Generator::administer, true),
-    (Generator::remove_peer, true),
+/// The operations. On a standalone server, those that need a cluster add no step.
+const OPERATIONS: [Operation; 22] = [
+    Generator::update_stream,
+    Generator::lower_limit,
+    Generator::change_retention,
+    Generator::recreate_stream,
+    Generator::purge,
+    Generator::delete_message,
+    Generator::put_and_delete,
+    Generator::get,
+    Generator::back_up_and_restore,
+    Generator::add_consumer,
+    Generator::update_consumer,
+    Generator::change_filter,
+    Generator::replace_consumer,
+    Generator::reset_consumer,
+    Generator::pause_consumer,
+    Generator::change_worker,
+    Generator::read,
+    Generator::scale,
+    Generator::scale_or_move,
+    Generator::move_peers,
+    Generator::administer,
+    Generator::remove_peer,
 ];
 
 /// The faults, each with its weight. `true` marks the faults that need a cluster.
@@ -85,40 +89,30 @@ const ANSWERS: [Answer; 9] = [
 /// The program of a seed.
 pub fn generate(seed: u64) -> Program {
     let mut generator = Generator { state: seed, ..Generator::default() };
+    generator.workload = generator.pick(&WORKLOADS);
+    let is_cluster = generator.below(100) < generator.workload.cluster_percent;
+    generator.servers = if !is_cluster {
+        1
+    } else if generator.one_in(10) {
+        5
+    } else {
+        3
+    };
+    generator.choose_operations();
+    generator.choose_faults();
     let setup = generator.choose_setup(seed);
     generator.create_assets();
 
-    let is_cluster = setup.servers > 1;
-    let mut operations = vec![Generator::publish as Operation; 6];
-    operations.extend([Generator::wait as Operation; 4]);
-    let rarity = generator.pick(&[3, 5]);
-    for (operation, needs_cluster) in OPERATIONS {
-        if generator.one_in(rarity) && (is_cluster || !needs_cluster) {
-            let weight = generator.pick(&[1, 3, 3]);
-            generator.operations.extend(vec![operation; weight]);
-        }
-    }
-    operations.extend(generator.operations.clone());
-    if !generator.one_in(6) {
-        let faults = FAULTS.iter().filter(|(.., needs_cluster)| is_cluster || !needs_cluster);
-        let faults = Vec::from_iter(faults.flat_map(|(fault, weight, _)| vec![*fault; *weight]));
-        generator.faults = (0..=generator.below(3)).map(|_| generator.pick(&faults)).collect();
-        operations.extend([Generator::fault as Operation; 4]);
-    }
-
-    for phase in 0..generator.pick(&[1, 1, 2, 2, 3]) {
+    for phase in 0..generator.pick(if setup.servers == 1 { &[1, 2, 3] } else { &[1, 1, 2] }) {
         if phase > 0 {
             generator.steps.push(Step::Check {});
         }
-        if generator.has("steady traffic", 2) {
-            generator.publish_steadily();
-        }
-        for _ in 0..10 + generator.below(16) {
-            generator.pick(&operations)(&mut generator);
-        }
-        if !generator.faults.is_empty() && generator.one_in(if is_cluster { 8 } else { 2 }) {
-            generator.restart_at_rest();
-        }
+        generator.add_phase();
+    }
+    // After a check every verdict is certain, and a restart must change none of them.
+    if !generator.faults.is_empty() && generator.one_in(if setup.servers == 1 { 2 } else { 6 }) {
+        generator.steps.push(Step::Check {});
+        generator.restart_at_rest();
     }
     Program { setup, steps: generator.steps }
 }
@@ -128,18 +122,27 @@ struct Generator {
     /// The state of SplitMix64.
     state: u64,
     servers: usize,
+    workload: Workload,
     /// Whether each named feature is enabled; decided when the feature is first considered.
     features: BTreeMap<&'static str, bool>,
-    /// The enabled operations, as often as their weights say.
+    /// The enabled operations; some more than once.
     operations: Vec<Operation>,
     faults: Vec<Fault>,
-    /// The streams, with the configurations that they were created with.
+    /// The streams, with the configurations that they were created with, and their present replicas
+    /// and retention.
     streams: BTreeMap<&'static str, Value>,
     consumers: Vec<String>,
     /// The subject that was published to last.
     last_subject: Option<String>,
-    /// The stream whose backup was taken last, and the stream whose directory was copied last.
-    backup: Option<String>,
+    /// The fields that select the subjects of each consumer.
+    filters: BTreeMap<String, Map<String, Value>>,
+    /// The `filter_subject` that a consumer was given last.
+    last_filter: Option<String>,
+    /// The steps under way are part of another operation, and so contain no further operation.
+    is_nested: bool,
+    /// This phase has deleted a stream. Further deletions would leave the ledger little to demand.
+    has_replaced_stream: bool,
+    /// The stream whose directory was copied last.
     copied_directory: Option<String>,
     steps: Vec<Step>,
 }
@@ -160,9 +163,18 @@ impl Generator {
         choices[self.below(choices.len() as u64) as usize].clone()
     }
 
-    /// Whether this seed uses a feature, as one in `rarity` seeds does.
+    /// A coin for a feature that a mixed workload has once in `rarity` times.
+    fn chance(&mut self, feature: &str, rarity: u64) -> bool {
+        if self.workload.favours(feature) {
+            !self.one_in(4)
+        } else {
+            self.one_in(if self.workload.is_focused() { 2 * rarity } else { rarity })
+        }
+    }
+
+    /// Whether this seed uses a feature.
     fn has(&mut self, feature: &'static str, rarity: u64) -> bool {
-        let coin = self.one_in(rarity);
+        let coin = self.chance(feature, rarity);
         *self.features.entry(feature).or_insert(coin)
     }
 
@@ -184,7 +196,7 @@ impl Generator {
     fn some_settings(&mut self, table: Table, stream: &str) -> Map<String, Value> {
         let mut settings = Map::new();
         for line in self.enabled(table) {
-            if !self.one_in(3) {
+            if !self.one_in(if self.workload.favours(line) { 6 } else { 3 }) {
                 settings.extend(self.values(line, stream));
             }
         }
@@ -202,14 +214,14 @@ impl Generator {
     }
 
     fn any_stream(&mut self) -> &'static str {
-        if self.one_in(2) { "A" } else { self.pick(&Vec::from_iter(self.streams.keys().copied())) }
+        if !self.one_in(3) { "A" } else { self.pick(&Vec::from_iter(self.streams.keys().copied())) }
     }
 
     fn any_origin(&mut self) -> &'static str {
         if self.streams.contains_key("B") && self.one_in(4) { "B" } else { "A" }
     }
 
-    /// The first stream that was created with one replica, or else any stream.
+    /// The first stream that has one replica, or else any stream.
     fn unreplicated_stream(&mut self) -> String {
         let found = self.streams.iter().find(|(_, config)| config["num_replicas"] == 1);
         found.map(|(name, _)| name.to_string()).unwrap_or_else(|| self.any_stream().to_owned())
@@ -231,36 +243,98 @@ impl Generator {
     }
 
     fn choose_setup(&mut self, seed: u64) -> Setup {
-        // A standalone server costs a fraction of a cluster.
-        self.servers = self.pick(&[[1; 14].as_slice(), &[3; 5], &[5]].concat());
         let mut setup = Setup {
             servers: self.servers,
             seed,
-            sync_interval: self.one_in(6),
-            encrypted: self.one_in(6),
+            sync_interval: self.one_in(8),
+            encrypted: self.one_in(8),
             short_turns: self.one_in(4),
+            extra_job_time: self.pick(&[0, 10, 40]),
             ..Setup::default()
         };
         if self.servers > 1 {
             setup.extra_shards = self.pick(&[0, 0, 1, 2]);
             setup.extra_delay = self.pick(&[0, 4, 24]);
             setup.compact_after = self.pick(&[8, 40, 0]);
-            setup.fast_elections = self.one_in(2);
+            // Fast elections cut short the time in which a silent leader has no successor.
+            let silences = self.faults.iter().any(|it| matches!(it, Fault::Pause | Fault::Isolate));
+            setup.fast_elections = self.one_in(if silences { 5 } else { 2 });
         }
         setup
     }
 
+    fn choose_operations(&mut self) {
+        if self.workload.is_focused() {
+            self.operations = (0..3).map(|_| self.pick(self.workload.operations)).collect();
+            if self.one_in(2) {
+                let any = self.pick(&OPERATIONS);
+                self.operations.push(any);
+            }
+        } else {
+            self.operations = (0..4 + self.below(5)).map(|_| self.pick(&OPERATIONS)).collect();
+        }
+    }
+
+    fn choose_faults(&mut self) {
+        if self.one_in(5) {
+            return;
+        }
+        let possible =
+            FAULTS.iter().filter(|(.., needs_cluster)| self.servers > 1 || !needs_cluster);
+        let any = Vec::from_iter(possible.flat_map(|(fault, weight, _)| vec![*fault; *weight]));
+        let mut typical = self.workload.faults.to_vec();
+        typical.retain(|fault| any.contains(fault));
+        for _ in 0..self.pick(&[1, 1, 2, 3]) {
+            let is_typical = self.workload.is_focused() && !self.one_in(3);
+            let fault = self.pick(if is_typical { &typical } else { &any });
+            self.faults.push(fault);
+        }
+    }
+
+    /// Adds the steps between two checks. Some phases have no fault, so their verdicts are certain.
+    fn add_phase(&mut self) {
+        self.has_replaced_stream = false;
+        if self.has("steady traffic", 2) {
+            self.publish_steadily();
+        }
+        if self.has("polls", 8) {
+            self.poll();
+        }
+        // Otherwise the first operation meets streams that are empty or at rest.
+        if self.one_in(2) {
+            self.publish();
+        }
+
+        let mut actions = vec![Generator::operate as Operation; 5];
+        actions.extend([Generator::publish as Operation; 4]);
+        actions.extend([Generator::wait as Operation; 3]);
+        if !self.faults.is_empty() && !self.one_in(5) {
+            actions.extend([Generator::fault as Operation; 3]);
+        }
+        for _ in 0..5 + self.below(if self.workload.is_focused() { 8 } else { 16 }) {
+            self.pick(&actions)(self);
+        }
+        if !self.faults.is_empty() && self.chance("restart at rest", 3) {
+            self.restart_at_rest();
+        }
+    }
+
     fn create_assets(&mut self) {
         self.create_stream("A");
-        for (name, one_in) in [("B", 6), ("M", 4), ("S", 3)] {
-            if self.one_in(one_in) {
+        for (name, feature, rarity) in [("B", "second origin", 6), ("M", "mirror", 4)] {
+            if self.chance(feature, rarity) {
                 self.create_stream(name);
             }
+        }
+        if self.chance("copies", 3) {
+            self.create_stream("S");
+        } else if self.workload.favours("copies") && !self.streams.contains_key("M") {
+            self.create_stream("M");
         }
         if self.streams.contains_key("S") && self.one_in(5) {
             self.create_stream("N");
         }
-        for _ in 0..self.pick(&[0, 1, 1, 2, 3]) {
+        for _ in 0..self.pick(self.workload.consumers) {
             self.add_consumer();
         }
         // Only a check proves that a copy has its consumer on an interest stream.
@@ -275,17 +349,19 @@ impl Generator {
             config = self.some_settings(vocabulary::STREAM, name);
         }
         config.insert("num_replicas".into(), self.replicas().into());
-        if self.one_in(if matches!(name, "A" | "B") { 2 } else { 5 }) {
-            config.insert("retention".into(), self.pick(&["interest", "workqueue"]).into());
+        let is_origin = matches!(name, "A" | "B");
+        let retention = self.pick(self.workload.retentions);
+        if retention != "limits" && (is_origin || self.one_in(3)) {
+            config.insert("retention".into(), retention.into());
         }
-        if self.one_in(7) {
+        if self.chance("in memory", 7) && !self.one_in(3) {
             config.insert("storage".into(), "memory".into());
         }
         if self.has("large messages", 4) && !self.one_in(4) {
             // So small a limit means blocks of 32 kB, which large messages soon fill.
             config.insert("max_bytes".into(), 120_000.into());
         }
-        if !matches!(name, "A" | "B") && self.one_in(8) {
+        if !is_origin && self.one_in(8) {
             config.extend(self.values(r#""discard": ["new"], "max_msgs": [10, 60]"#, name));
         }
         match name {
@@ -323,18 +399,24 @@ impl Generator {
     }
 
     fn recreate_stream(&mut self) {
-        let name = self.pick(&Vec::from_iter(self.streams.keys().copied()));
+        if std::mem::replace(&mut self.has_replaced_stream, true) {
+            return;
+        }
+        let any = self.pick(&Vec::from_iter(self.streams.keys().copied()));
+        let name = self.or_its_mirror(any);
         self.steps.push(Step::DeleteStream { name: name.to_owned() });
         self.create_stream(name);
+    }
+
+    /// Chooses the stream to replace. The ledger demands little of a mirror whose origin was replaced.
+    fn or_its_mirror(&mut self, name: &'static str) -> &'static str {
+        let mirror = self.streams.iter().find(|(_, config)| config["mirror"]["name"] == name);
+        mirror.map(|(mirror, _)| *mirror).filter(|_| !self.one_in(4)).unwrap_or(name)
     }
 
     fn update_stream(&mut self) {
         let name = self.any_stream();
         let mut config = self.one_setting(vocabulary::STREAM, name);
-        // A lowered limit meets what the stream already has.
-        if self.has("lowered limits", 2) && self.one_in(2) {
-            config = self.one_setting(vocabulary::LOW_LIMIT, name);
-        }
         if name == "S" && self.streams.contains_key("B") && self.one_in(2) {
             let first = &self.streams["S"]["sources"][0];
             config.insert("sources".into(), json!([first, { "name": "B" }]));
@@ -345,22 +427,48 @@ impl Generator {
         self.update(name, config.into());
     }
 
+    /// Sets a limit that the stream is likely to exceed, and perhaps lifts the limit again.
+    fn lower_limit(&mut self) {
+        let name = self.any_stream();
+        let mut config = self.one_setting(vocabulary::LOW_LIMIT, name);
+        self.update(name, config.clone().into());
+        if self.one_in(2) {
+            self.meanwhile();
+            config.iter_mut().for_each(|(field, value)| *value = self.streams[name][field].clone());
+            self.update(name, config.into());
+        }
+    }
+
     fn update(&mut self, name: &str, config: Value) {
         self.steps.push(Step::UpdateStream { name: name.to_owned(), config });
     }
 
     fn change_retention(&mut self) {
-        let (name, retention) = (self.any_stream(), self.pick(&["interest", "interest", "limits"]));
+        let name = self.any_stream();
+        let former = self.streams[name]["retention"].clone();
+        let retention = if former == "interest" { "limits" } else { "interest" };
+        // The server refuses to change a work queue.
+        if former != "workqueue" {
+            self.streams.entry(name).and_modify(|config| config["retention"] = retention.into());
+        }
         self.update(name, json!({ "retention": retention }));
     }
 
     fn scale(&mut self) {
-        let (name, replicas) = (self.any_stream(), self.pick(&[1, 1, 3, self.servers]));
+        if self.servers == 1 {
+            return;
+        }
+        let name = self.any_stream();
+        let is_replicated = self.streams[name]["num_replicas"] != 1;
+        let replicas =
+            if is_replicated && !self.one_in(4) { 1 } else { self.pick(&[3, self.servers]) };
+        self.streams.entry(name).and_modify(|config| config["num_replicas"] = replicas.into());
         self.update(name, json!({ "num_replicas": replicas, "placement": null }));
     }
 
     fn scale_or_move(&mut self) {
         match self.below(3) {
+            _ if self.servers == 1 => {}
             0 => {
                 let name = self.any_consumer();
                 let config = json!({ "num_replicas": self.pick(&[0, 1]) });
@@ -376,7 +484,11 @@ impl Generator {
 
     fn purge(&mut self) {
         let stream = self.any_stream().to_owned();
-        let request = self.one_setting(vocabulary::PURGE, &stream).into();
+        let request = match self.last_filter.clone() {
+            // An operator drops the backlog of a consumer.
+            Some(filter) if self.one_in(2) => json!({ "filter": filter }),
+            _ => self.one_setting(vocabulary::PURGE, &stream).into(),
+        };
         self.steps.push(Step::Purge { stream, request });
         self.read_back();
     }
@@ -419,6 +531,13 @@ impl Generator {
         self.get_from(stream, request);
     }
 
+    /// Starts a reader that asks for the latest message through all steps and faults.
+    fn poll(&mut self) {
+        let direct = self.streams["A"]["allow_direct"] == true && !self.one_in(4);
+        let request = json!({ "last_by_subj": self.pick(&["A.x", "A.*"]) });
+        self.steps.push(Step::Poll { stream: "A".to_owned(), direct, request });
+    }
+
     fn get_from(&mut self, stream: &str, request: Value) {
         let direct = self.streams[stream]["allow_direct"] == true && !self.one_in(4);
         self.steps.push(Step::Get { stream: stream.to_owned(), direct, request });
@@ -438,22 +557,30 @@ impl Generator {
         self.get_from(&subject[..1], json!({ "next_by_subj": subject, "seq": subject }));
     }
 
-    fn back_up_or_restore(&mut self) {
-        match self.backup.take() {
-            Some(stream) => {
-                let mut config = json!({});
-                if self.servers > 1 && self.one_in(2) {
-                    config = json!({ "num_replicas": self.pick(&[1, 3]), "placement": null });
-                }
-                self.steps.push(Step::Restore { stream, config });
-            }
-            None => {
-                let stream = self.any_stream().to_owned();
-                let request = self.some_settings(vocabulary::BACKUP, &stream).into();
-                self.backup = Some(stream.clone());
-                self.steps.push(Step::Backup { stream, request });
-            }
+    fn back_up_and_restore(&mut self) {
+        if std::mem::replace(&mut self.has_replaced_stream, true) {
+            return;
         }
+        let any = self.any_stream();
+        let stream = self.or_its_mirror(any).to_owned();
+        // A restore must accept every state that updates can reach, also one beyond a limit.
+        if self.one_in(4) {
+            let limit = self.one_setting(vocabulary::LOW_LIMIT, &stream).into();
+            self.update(&stream, limit);
+        }
+        let request = self.some_settings(vocabulary::BACKUP, &stream).into();
+        self.steps.push(Step::Backup { stream: stream.clone(), request });
+        self.meanwhile();
+        if self.one_in(2) {
+            self.steps.push(Step::Check {});
+        }
+        let mut config = json!({});
+        if self.servers > 1 && self.one_in(2) {
+            config = json!({ "num_replicas": self.pick(&[1, 3]), "placement": null });
+        }
+        self.steps.push(Step::Restore { stream, config });
+        self.publish();
+        self.publish();
     }
 
     fn add_consumer(&mut self) {
@@ -469,19 +596,20 @@ impl Generator {
         let mut config = Map::new();
         if self.has("filters", 2) && !self.one_in(4) {
             config = self.one_setting(vocabulary::FILTER, stream);
+            self.filters.insert(name.clone(), config.clone());
         }
         config.extend(self.some_settings(vocabulary::CONSUMER, stream));
         config.extend(self.some_settings(vocabulary::NEW_CONSUMER, stream));
         if !self.enabled(vocabulary::DELIVERY).is_empty() && !self.one_in(3) {
             config.extend(self.one_setting(vocabulary::DELIVERY, stream));
         }
-        if self.has("failing jobs", 3) && self.one_in(2) {
+        if self.has("failing jobs", 3) && !self.one_in(3) {
             config.insert("max_deliver".into(), 2.into());
             config.remove("backoff");
         }
         // Most often, leave out what the server would refuse.
         let retention = self.streams[stream]["retention"].clone();
-        if !retention.is_null() && !self.one_in(8) {
+        if !retention.is_null() && retention != "limits" && !self.one_in(8) {
             config.remove("num_replicas");
             if retention == "workqueue" {
                 config.retain(|name, _| !name.ends_with("_policy") || name.starts_with("priority"));
@@ -491,8 +619,12 @@ impl Generator {
         config.entry("ack_wait").or_insert(json!(2_000_000_000));
         self.consumers.push(name.clone());
         self.steps.push(Step::Consumer { name: name.clone(), config: config.into() });
-        if !self.one_in(4) {
+        if !self.one_in(4) && (!self.workload.favours("backlog") || self.one_in(2)) {
             self.work(name);
+        }
+        // An application relies on a consumer as soon as the consumer is confirmed.
+        if self.last_subject.is_some() && !self.is_nested && !self.one_in(4) {
+            self.nest(Generator::publish);
         }
     }
 
@@ -502,10 +634,23 @@ impl Generator {
         self.steps.push(Step::Consumer { name, config });
     }
 
+    /// Gives a consumer other filters, and perhaps its former filters again.
     fn change_filter(&mut self) {
         let name = self.any_consumer();
-        let config = self.one_setting(vocabulary::FILTER, &name[..1]).into();
-        self.steps.push(Step::Consumer { name, config });
+        let filter = self.one_setting(vocabulary::FILTER, &name[..1]);
+        if let Some(former) = self.set_filter(&name, filter)
+            && !self.one_in(3)
+        {
+            self.meanwhile();
+            self.set_filter(&name, former);
+        }
+    }
+
+    /// Returns the former filters.
+    fn set_filter(&mut self, name: &str, filter: Map<String, Value>) -> Option<Map<String, Value>> {
+        self.last_filter = filter["filter_subject"].as_str().map(str::to_owned);
+        self.steps.push(Step::Consumer { name: name.to_owned(), config: filter.clone().into() });
+        self.filters.insert(name.to_owned(), filter)
     }
 
     /// Deletes a consumer, most often the latest, and most often adds another.
@@ -542,7 +687,7 @@ impl Generator {
     fn work(&mut self, consumer: String) {
         let repeats_answers = self.one_in(3) || (self.has("failing jobs", 3) && !self.one_in(3));
         let mut answers = vec![Answer::AckSync];
-        if self.has("failing jobs", 3) {
+        if self.has("failing jobs", 3) || self.has("slow workers", 4) {
             answers =
                 vec![Answer::Nak, self.pick(&[Answer::AckSync, Answer::AckLate, Answer::AckLate])];
         }
@@ -553,13 +698,16 @@ impl Generator {
         if self.one_in(8) {
             answers = vec![Answer::Ignore];
         }
-        let (batch, expires) = (self.pick(&[1, 10, 0]), self.pick(&[3_000, 0]));
+        let pulls = u64::from(self.has("fetches", 4) && !self.one_in(3));
+        let batch = self.pick(if pulls > 0 { &[1, 2, 3] } else { &[1, 10, 0] });
+        let expires = self.pick(&[3_000, 0]);
         let keeps_inbox = self.has("keeps_inbox", 2) && self.one_in(2);
         self.steps.push(Step::Work(Work {
             consumer,
             answers,
             repeats_answers,
             batch,
+            pulls,
             expires,
             keeps_inbox,
         }));
@@ -581,16 +729,25 @@ impl Generator {
     }
 
     fn move_peers(&mut self) {
+        if self.servers == 1 {
+            return;
+        }
         let (api, request) = self.call(&vocabulary::MOVES);
         self.steps.push(Step::Call { api, request });
     }
 
     fn administer(&mut self) {
+        if self.servers == 1 {
+            return;
+        }
         let (api, request) = self.call(&vocabulary::ADMIN);
         self.steps.push(Step::Admin { api, request });
     }
 
     fn remove_peer(&mut self) {
+        if self.servers == 1 {
+            return;
+        }
         let asset = if self.one_in(3) { self.any_consumer() } else { self.any_stream().to_owned() };
         let server = self.below(self.servers as u64) as usize;
         self.steps.push(Step::RemovePeer { asset, server });
@@ -605,15 +762,20 @@ impl Generator {
         let config = self.streams[stream].clone();
         let mut publish = Publish {
             subject: self.subject(stream),
-            count: self.pick(&[1, 1, 3, 10]),
+            count: self.pick(&[1, 2, 3, 10]),
             every: self.pick(&[0, 0, 20, 200]),
             ..Publish::default()
         };
-        if self.has("bursts", 3) && self.one_in(6) {
+        if self.has("all subjects", 3) && self.one_in(2) {
+            publish.subject = format!("{stream}.*");
+            publish.count = publish.count.max(6);
+        }
+        if self.has("bursts", 3) && self.one_in(if self.workload.favours("bursts") { 4 } else { 6 })
+        {
             publish.count = 80;
             publish.every = 0;
         } else if self.has("large messages", 4) {
-            publish.padding = self.pick(&[0, 2_000, 9_000]);
+            publish.padding = self.pick(&[0, 2_000, 9_000, 9_000]);
         }
         if self.one_in(2) {
             for (name, value) in self.some_settings(vocabulary::HEADERS, stream) {
@@ -628,11 +790,11 @@ impl Generator {
             }
         }
         publish.atomic = config["allow_atomic"] == true && self.one_in(3);
-        if config["allow_msg_schedules"] == true && self.one_in(3) {
-            publish.schedule = self.pick(&[1_000, 6_000]);
+        if config["allow_msg_schedules"] == true && self.chance("timers", 3) {
+            publish.schedule = self.pick(&[1_000, 1_000, 6_000]);
             publish.count = publish.count.min(3);
         }
-        self.last_subject = Some(publish.subject.clone());
+        self.last_subject = Some(publish.subject.replace('*', "x"));
         let cancellation = Publish {
             subject: publish.subject.clone(),
             count: 1,
@@ -640,11 +802,21 @@ impl Generator {
             ..Publish::default()
         };
         let is_cancelled = publish.schedule > 0 && self.one_in(3);
+        let has_short_life = publish.headers.get("Nats-TTL").is_some_and(|ttl| ttl == "1s");
+        let is_due_soon = publish.schedule == 1_000 || has_short_life;
+        // An operation meets a series of timers, some of which are firing.
+        let meets_timers = is_due_soon && !is_cancelled && !self.is_nested && self.one_in(2);
+        if meets_timers {
+            (publish.count, publish.every, publish.atomic) = (20, 20, false);
+        }
         self.steps.push(Step::Publish(publish));
         self.read_back();
         if is_cancelled {
             let millis = self.pick(&[200, 200, 1_000]);
             self.steps.extend([Step::Wait { millis }, Step::Publish(cancellation)]);
+        } else if meets_timers {
+            self.steps.push(Step::Wait { millis: 900 });
+            self.nest(Generator::operate);
         }
     }
 
@@ -652,13 +824,13 @@ impl Generator {
     fn publish_steadily(&mut self) {
         let mut publish = Publish {
             subject: self.pick(&["A.x", "A.*"]).to_owned(),
-            count: 70,
-            every: self.pick(&[100, 300]),
+            count: 30,
+            every: self.pick(&[30, 100, 300]),
             steady: true,
             ..Publish::default()
         };
         if self.streams["A"]["allow_msg_schedules"] == true && self.one_in(2) {
-            publish.schedule = 1_000;
+            publish.schedule = self.pick(&[200, 1_000]);
         } else if self.has("large messages", 4) {
             publish.padding = self.pick(&[0, 1_500, 1_500]);
         }
@@ -683,7 +855,7 @@ impl Generator {
         );
         let mut fault = FaultStep {
             kind,
-            after: self.pick(&[0, 0, 20, 100]),
+            after: self.pick(if stops { &[0, 0, 20, 100] } else { &[0, 0, 0, 20] }),
             millis: self.pick(&[300, 2_000, 4_500, 4_500, 12_000]),
             ..FaultStep::default()
         };
@@ -691,10 +863,14 @@ impl Generator {
         if kind == Pause && fault.millis != 300 {
             fault.millis = fault.millis.clamp(4_000, 4_500);
         }
+        // A leader steps down only after ten seconds without a quorum.
+        if kind == Isolate && self.one_in(3) {
+            fault.millis = 12_000;
+        }
         if stops && self.one_in(2) {
             fault.millis = self.pick(&[0, 300]);
         }
-        fault.on = match self.below(8) {
+        fault.on = match self.below(if self.workload.is_focused() { 12 } else { 8 }) {
             0..2 => self.any_server(),
             2 if !self.consumers.is_empty() => self.any_consumer(),
             3 => "meta".to_owned(),
@@ -732,7 +908,7 @@ impl Generator {
         let end = fault.after + fault.millis;
 
         // The fault interrupts an operation, or an operation meets the fault.
-        if stops && self.one_in(2) {
+        if stops && !self.one_in(3) {
             self.operate();
         }
         self.steps.push(Step::Fault(fault));
@@ -745,21 +921,41 @@ impl Generator {
             // A new consumer involves the meta group, the stream and a new group.
             if self.servers > 1 && self.one_in(3) { self.add_consumer() } else { self.operate() }
         }
-        if self.one_in(2) {
+        if !self.one_in(3) {
             self.publish();
         }
     }
 
-    /// Restarts all servers once the workers have had time for their work. A check follows.
+    /// Restarts servers once the workers have had time for their work. A check follows.
     fn restart_at_rest(&mut self) {
-        let (kind, on) = (self.pick(&[Fault::Stop, Fault::Kill]), "all".to_owned());
+        let kind = self.pick(&[Fault::Stop, Fault::Kill]);
+        let on = self.pick(&["all", "A", "A"]).to_owned();
         self.steps.push(Step::Wait { millis: 1_000 });
         self.steps.push(Step::Fault(FaultStep { kind, on, ..FaultStep::default() }));
     }
 
-    fn operate(&mut self) {
-        if !self.operations.is_empty() {
-            self.pick(&self.operations.clone())(self);
+    /// Adds the steps between a change and its reversal.
+    fn meanwhile(&mut self) {
+        for _ in 0..1 + self.below(2) {
+            if self.is_nested || self.one_in(2) {
+                self.nest(Generator::publish);
+                self.steps.push(Step::Wait { millis: 200 });
+            } else {
+                self.nest(Generator::operate);
+            }
         }
+        if !self.faults.is_empty() && !self.is_nested && self.one_in(3) {
+            self.nest(Generator::fault);
+        }
+    }
+
+    fn nest(&mut self, operation: Operation) {
+        let was_nested = std::mem::replace(&mut self.is_nested, true);
+        operation(self);
+        self.is_nested = was_nested;
+    }
+
+    fn operate(&mut self) {
+        self.pick(&self.operations.clone())(self);
     }
 }

@@ -41,7 +41,9 @@ pub(super) const STREAM: Table = table(
 pub(super) const LOW_LIMIT: Table = table(
     2,
     r#"
-    "max_msgs": [3]
+    "max_msgs": [1, 3]
+    "max_bytes": [10000]
+    "max_age": [1SEC], "duplicate_window": [1SEC]
     "max_msgs_per_subject": [1]
     "max_consumers": [1]
 "#,

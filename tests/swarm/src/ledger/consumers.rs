@@ -30,7 +30,13 @@ pub(super) struct Consumer {
     pub ended_with_process: Option<Time>,
     /// The requests that may have created or updated the consumer, in the whole run.
     pub requests: usize,
+    /// When the first of those requests was sent.
+    pub first_request: Option<Time>,
     pub deliveries: BTreeMap<MessageId, Delivery>,
+    /// The highest sequence that a worker has received.
+    highest_delivered: u64,
+    /// The messages that the consumer owed when it delivered a later message.
+    pub passed: BTreeSet<MessageId>,
 }
 
 /// A message that a worker has received at least once.
@@ -100,7 +106,7 @@ impl Ledger {
     }
 
     /// Records the creation or update of a consumer.
-    pub(crate) fn request_consumer(&mut self, asset: &str, config: &Value) {
+    pub(crate) fn request_consumer(&mut self, asset: &str, config: &Value, now: Time) {
         let rules = ConsumerRules::new(config);
         let consumer = self.consumer(asset);
         if !consumer.is_certain() {
@@ -114,6 +120,7 @@ impl Ledger {
             consumer.configs.may_vanish = true;
         }
         consumer.requests += 1;
+        consumer.first_request.get_or_insert(now);
         consumer.configs.request(Some(rules));
     }
 
@@ -138,11 +145,7 @@ impl Ledger {
     }
 
     pub(crate) fn answer_consumer_deletion(&mut self, asset: &str, outcome: Outcome) {
-        let configs = &mut self.consumer(asset).configs;
-        configs.answer(outcome);
-        if configs.ever(|it| it.is_ephemeral && !it.is_in_memory) && self.is_standalone {
-            self.add_event("deletion of an ephemeral");
-        }
+        self.consumer(asset).configs.answer(outcome);
     }
 
     /// Records a reset to a sequence, or to the ack floor if `sequence` is 0.
@@ -162,11 +165,18 @@ impl Ledger {
         subscribed: Time,
         now: Time,
     ) -> Checked<Option<MessageId>> {
-        let (stream, _) = asset.split_once('.').expect("STREAM.NAME");
+        let (stream, name) = asset.split_once('.').expect("STREAM.NAME");
         let subject = &message.subject;
         let Some(id) = self.identify(stream, subject, &message.payload)? else { return Ok(None) };
         self.stored(stream, id, sequence, now)?;
         verify_header_block(stream, &self.messages[id], message)?;
+
+        let highest = self.consumer(asset).highest_delivered;
+        if sequence > highest {
+            let passed = self.owed_in_order(stream, name, highest..sequence, now);
+            self.consumer(asset).passed.extend(passed);
+            self.consumer(asset).highest_delivered = sequence;
+        }
 
         let sent_after = if self.is_disturbed {
             subscribed

@@ -5,14 +5,20 @@
 //! yes, no or maybe.
 
 use super::consumers::Consumer;
-use super::rules::{Origin, Retention, StreamRules, matches};
-use super::{Entry, Ledger, MessageId, Outcome, Published, Stream, Survey, SurveyedStream};
+use super::rules::{ConsumerRules, Origin, Retention, StreamRules, matches};
+use super::{
+    Entry, Ledger, MessageId, NEXT_CHECK, Outcome, Published, Stream, Survey, SurveyedStream,
+};
 use crate::Time;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 /// A bound on the subject, headers and framing of a stored message.
 pub(crate) const OVERHEAD_BYTES: u64 = 600;
+
+const MAY_BE_LOST: &str = "its stream may have lost it";
+const MAY_BE_FULL: &str = "the copy may be full";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
@@ -131,24 +137,37 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Whether a consumer that exists must deliver a message.
-    pub(super) fn owes(&self, name: &str, consumer: &Consumer, id: MessageId) -> bool {
+    /// Fails with the reason if a consumer that exists need not deliver a message.
+    pub(super) fn owes(
+        &self,
+        name: &str,
+        consumer: &Consumer,
+        id: MessageId,
+    ) -> Result<(), &'static str> {
         let stream = &self.ledger.streams[name];
         let (message, present) = (&self.ledger.messages[id], self.sequence_in(name, id));
         let sequence = match self.arrival(name, id) {
             _ if present.is_some() && !stream.is_doubted(message.sent) => present,
+            Arrival::Certain(stay) if stream.is_doubted(stay.since) => return Err(MAY_BE_LOST),
             Arrival::Certain(stay) if self.removed(name, id, stay) == Removed::No => stay.sequence,
-            _ => return false,
+            Arrival::Certain(_) => return Err("a request or limit may have come first"),
+            Arrival::Maybe(reason) | Arrival::Never(reason) => return Err(reason),
         };
         let is_backlog = consumer.is_new
             && consumer.exists_since.is_some()
             && consumer.configs.always(|rules| rules.reads_backlog)
             && present.is_some();
-        let may_lose_deliveries =
-            self.ledger.is_disturbed && !consumer.configs.always(|rules| rules.is_reliable);
-        (is_backlog || is_older(consumer, message))
-            && selects(consumer, message, sequence)
-            && !may_lose_deliveries
+        if !is_backlog && !is_older(consumer, message) {
+            Err("the consumer may be later")
+        } else if !selects(consumer, message, sequence) {
+            Err("a filter or reset may have skipped it")
+        } else if self.ledger.may_lose_delivery(message.sent)
+            && !consumer.configs.always(|rules| rules.is_reliable)
+        {
+            Err("the consumer need not repeat a lost delivery")
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether a stream has certainly never had a message.
@@ -172,7 +191,7 @@ impl<'a> Judge<'a> {
         } else if has_rival {
             Some("a worker may have taken the job from the copy")
         } else if self.may_be_refusing(copy) {
-            Some("the copy may be full")
+            Some(MAY_BE_FULL)
         } else if self.ledger.has_rewound(origin) && stream.configs.ever(|rules| rules.is_mirror) {
             Some("the mirror may have stopped")
         } else {
@@ -246,11 +265,61 @@ impl<'a> Judge<'a> {
             Arrival::Never("its stream was deleted")
         } else if !is_copy && stream.undone.start < message.sent && stay.until < stream.undone.end {
             Arrival::Never("it is later than the restored backup")
-        } else if stream.is_doubted(stay.since) {
-            Arrival::Maybe("its stream may have lost it")
+        } else if stream.is_doubted(stay.since) && !self.copies_again(name, id) {
+            Arrival::Maybe(MAY_BE_LOST)
         } else {
             Arrival::Certain(stay)
         }
+    }
+
+    /// Whether a copy that has lost its end, or everything, gets a new message again from its origin.
+    fn copies_again(&self, name: &str, id: MessageId) -> bool {
+        const LEAVE_HOLES: [&str; 2] = ["flipped bit", "missing file"];
+        let has_limits = |stream: &Stream| {
+            !stream.lifetime.has_changed_retention
+                && stream.configs.always(|rules| rules.limits.retention == Retention::Limits)
+        };
+        let still_offers = |origin: &String| {
+            self.sequence_in(origin, id).is_some()
+                && has_limits(&self.ledger.streams[origin])
+                && !self.ledger.has_rewound(origin)
+        };
+        let stream = &self.ledger.streams[name];
+        !stream.entries.contains_key(&id)
+            && stream.lifetime.origins.iter().any(still_offers)
+            && has_limits(stream)
+            && !stream.is_doubted(NEXT_CHECK)
+            && !LEAVE_HOLES.iter().any(|event| stream.lifetime.events.contains(event))
+    }
+
+    /// Whether a copy has a later message of the same origin. A copy that is full skips nothing.
+    fn has_copied_beyond(&self, name: &str, id: MessageId) -> bool {
+        let takes_any = |rules: &StreamRules| {
+            rules.max_message_bytes == u64::MAX && !rules.discards_new_per_subject
+        };
+        let mut present = self.present.get(name).into_iter().flat_map(BTreeMap::keys);
+        self.ledger.streams[name].configs.always(takes_any)
+            && !self.ledger.has_rewound(name)
+            && present.any(|other| self.ledger.precedes(id, *other))
+    }
+
+    /// Whether a stream still has an earlier message with this property. Limits and purges remove the
+    /// oldest messages first, so whatever has spared that message has spared this message too.
+    fn has_earlier(
+        &self,
+        name: &str,
+        id: MessageId,
+        stay: Stay,
+        has_property: impl Fn(&Published) -> bool,
+    ) -> bool {
+        let is_in_origin_order = !self.ledger.has_rewound(name);
+        self.present.get(name).into_iter().flatten().any(|(other, at)| {
+            let is_earlier = match stay.sequence {
+                Some(sequence) => *at < sequence,
+                None => is_in_origin_order && self.ledger.precedes(*other, id),
+            };
+            is_earlier && has_property(&self.ledger.messages[*other])
+        })
     }
 
     /// Whether a message belongs to a schedule that nothing can remove before its time.
@@ -296,7 +365,9 @@ impl<'a> Judge<'a> {
         if !rules.is_mirror && uses_of_id > Some(&1) {
             return Err("the copy may take it for a duplicate");
         }
-        if let Some(obstacle) = self.obstacle(name, &origin.name) {
+        if let Some(obstacle) = self.obstacle(name, &origin.name)
+            && !(obstacle == MAY_BE_FULL && self.has_copied_beyond(name, id))
+        {
             return Err(obstacle);
         }
         if self.ledger.streams[&origin.name].is_doubted(message.sent) {
@@ -348,6 +419,21 @@ impl<'a> Judge<'a> {
         })
     }
 
+    /// Whether a copy may have acknowledged a message: the copy has the message, or may have had it.
+    fn may_have_copied(&self, copy: &str, id: MessageId) -> bool {
+        let (stream, message) = (&self.ledger.streams[copy], &self.ledger.messages[id]);
+        let unplaced = Stay { sequence: None, since: message.sent, until: Time::MAX };
+        let keeps_any = |rules: &StreamRules| {
+            rules.limits.retention == Retention::Limits && rules.max_message_bytes == u64::MAX
+        };
+        self.sequence_in(copy, id).is_some()
+            || !self.survey.streams.contains_key(copy)
+            || self.ledger.has_rewound(copy)
+            || !stream.configs.always(keeps_any)
+            || message.header("Nats-Msg-Id").is_some()
+            || self.removed(copy, id, unplaced) != Removed::No
+    }
+
     /// Whether a copy is configured to take a message from this origin.
     fn is_offered(&self, origin: &str, message: &Published) -> bool {
         let is_match = |it: &Origin| it.name == origin && matches(&it.filter, &message.subject);
@@ -365,7 +451,11 @@ impl<'a> Judge<'a> {
     fn removed(&self, name: &str, id: MessageId, stay: Stay) -> Removed {
         let message = &self.ledger.messages[id];
         let is_schedule = name == message.stream() && message.is_schedule();
-        let by_firing = if is_schedule { Removed::Maybe } else { Removed::No };
+        let has_fired = is_schedule
+            && self.survey.streams.contains_key(name)
+            && !self.may_be_refusing(name)
+            && !self.ledger.may_be_cancelled(id);
+        let by_firing = Removed::by("its time has come", is_schedule, has_fired);
         self.removed_from_outside(name, id, stay).max(by_firing)
     }
 
@@ -374,7 +464,17 @@ impl<'a> Judge<'a> {
     }
 
     fn beyond_limits(&self, name: &str, id: MessageId, stay: Stay) -> Removed {
-        self.expired(name, id, stay).max(self.evicted(name, stay))
+        let message = &self.ledger.messages[id];
+        let removed = self.expired(name, id, stay).max(self.evicted(name, stay));
+        if removed != Removed::Maybe || message.header("Nats-TTL").is_some() {
+            return removed;
+        }
+        let counts_subjects = Smallest::of(&self.ledger.streams[name]).per_subject < u64::MAX;
+        let is_alike = |other: &Published| {
+            other.header("Nats-TTL").is_none()
+                && (!counts_subjects || other.subject == message.subject)
+        };
+        if self.has_earlier(name, id, stay, is_alike) { Removed::No } else { Removed::Maybe }
     }
 
     fn removed_by_request(&self, name: &str, id: MessageId, stay: Stay) -> Removed {
@@ -403,9 +503,15 @@ impl<'a> Judge<'a> {
                 && removal.outcome == Outcome::Confirmed
                 && !removal.keeps_some
                 && name == message.stream();
+            let is_spared = || {
+                let is_selected = |other: &Published| matches(&removal.filter, &other.subject);
+                removal.outcome == Outcome::Confirmed
+                    && removal.sequences.start == 0
+                    && self.has_earlier(name, id, stay, is_selected)
+            };
             removed = removed.max(Removed::by(
                 "it was purged, deleted or rolled up",
-                is_possible,
+                is_possible && !is_spared(),
                 is_certain,
             ));
         }
@@ -431,7 +537,7 @@ impl<'a> Judge<'a> {
     fn evicted(&self, name: &str, stay: Stay) -> Removed {
         let limits = Smallest::of(&self.ledger.streams[name]);
         let Some(surveyed) = self.survey.streams.get(name) else {
-            return Removed::by("", limits.any(), false);
+            return Removed::by("", limits.any() && self.may_be_outnumbered(name, stay), false);
         };
         match stay.sequence {
             Some(sequence) => self.evictions[name].get(&sequence).copied().unwrap_or(Removed::No),
@@ -446,6 +552,28 @@ impl<'a> Judge<'a> {
         }
     }
 
+    /// Whether the messages that were sent so far may have pushed a message beyond a limit.
+    fn may_be_outnumbered(&self, name: &str, stay: Stay) -> bool {
+        let stream = &self.ledger.streams[name];
+        let knows_all = stream.lifetime.origins.is_empty()
+            && stream.doubts.is_empty()
+            && !stream.configs.ever(|rules| rules.has_markers);
+        let Some(first) = stay.sequence.filter(|_| knows_all) else { return true };
+
+        let (mut later, mut subject) = (Totals::default(), "");
+        for (id, entry) in &stream.entries {
+            let message = &self.ledger.messages[*id];
+            match entry {
+                Entry::Stored { sequence, .. } if *sequence == first => subject = &message.subject,
+                Entry::Stored { sequence, .. } if *sequence > first => {}
+                Entry::Unanswered => {}
+                _ => continue,
+            }
+            later.add(&message.subject, message.stored_bytes(name));
+        }
+        Smallest::of(stream).are_exceeded(later.messages, later.of_subject(subject), later.bytes)
+    }
+
     /// Goes through a stream from its end. A limit may have removed a message if all later
     /// sequences together exceed the limit, and must have if the later messages that are present do.
     fn evictions_of(&self, name: &str, surveyed: &SurveyedStream) -> BTreeMap<u64, Removed> {
@@ -458,7 +586,7 @@ impl<'a> Judge<'a> {
                 None => (self.mirrored(name, id).and_then(|stay| stay.sequence), message.sent),
             };
             if let Some(sequence) = sequence
-                && !stream.is_doubted(since)
+                && (!stream.is_doubted(since) || self.copies_again(name, id))
             {
                 known.insert(sequence, message);
             }
@@ -473,7 +601,7 @@ impl<'a> Judge<'a> {
         for sequence in (first..=surveyed.content.last_sequence).rev() {
             if let Some(message) = known.get(&sequence) {
                 let bytes = message.payload_bytes as u64;
-                let of_subject = stored.add(&message.subject, bytes + OVERHEAD_BYTES);
+                let of_subject = stored.add(&message.subject, message.stored_bytes(name));
                 let is_possible = smallest.are_exceeded(
                     stored.messages + unknown,
                     of_subject + unknown,
@@ -509,7 +637,15 @@ impl<'a> Judge<'a> {
             // A reset to the ack floor passes the messages that have reached `max_deliver`.
             let may_skip = consumer.skipped_below > 1
                 || (consumer.was_reset && !consumer.configs.always(|rules| rules.is_reliable));
-            !consumer.configs.always(|rules| rules.is_explicit)
+            // With the ack policy `all`, only the acknowledgement of an earlier message is harmless.
+            let may_be_covered = || {
+                let mut finished =
+                    consumer.deliveries.iter().filter(|(_, it)| it.finished.is_some());
+                consumer.configs.ever(|rules| rules.needs_no_acks)
+                    || self.ledger.has_rewound(name)
+                    || finished.any(|(other, _)| !self.ledger.precedes(*other, id))
+            };
+            (!consumer.configs.always(|rules| rules.is_explicit) && may_be_covered())
                 || may_skip
                 || consumer.deliveries.get(&id).is_some_and(|it| it.finished.is_some())
         };
@@ -530,10 +666,13 @@ impl<'a> Judge<'a> {
             } else {
                 delivery.confirmed.map(|it| it.sent)
             };
+            let releases = |rules: &ConsumerRules| {
+                rules.is_explicit || (rules.max_deliver == u64::MAX && delivery.confirmed.is_some())
+            };
             sent.is_some_and(|sent| consumer.remembers(sent) && sent > stay.since)
                 && consumer
                     .configs
-                    .always(|rules| rules.is_explicit && rules.matches(&message.subject))
+                    .always(|rules| releases(rules) && rules.matches(&message.subject))
         };
         // A copy may store a message a second time.
         let is_simple = !stream.was_restored
@@ -541,7 +680,8 @@ impl<'a> Judge<'a> {
             && self.is_released_by_copies(name, id);
 
         if always(Retention::WorkQueue) {
-            let is_possible = has_copies || readers.iter().any(|(_, it)| may_have_finished(it));
+            let is_possible = readers.iter().any(|(_, it)| may_have_finished(it))
+                || stream.lifetime.readers.iter().any(|copy| self.may_have_copied(copy, id));
             let is_taken = if has_copies {
                 stream.consumers.is_empty() && self.is_offered(name, message)
             } else {
@@ -576,6 +716,11 @@ impl<'a> Judge<'a> {
                     && reader.1.configs.is_certain()
                     && reader.1.configs.confirmed.is_none())
         };
+        // A consumer cannot bring back a message that nobody wanted when the message came.
+        let came_first = always(Retention::Interest)
+            && !has_copies
+            && !self.ledger.is_disturbed
+            && readers.iter().all(|(_, it)| it.first_request.is_some_and(|at| stay.until < at));
         let is_interest_now =
             stream.configs.allows_only(|it| it.limits.retention == Retention::Interest);
         // A restored stream without consumers keeps its messages, also beyond a check.
@@ -583,7 +728,7 @@ impl<'a> Judge<'a> {
             || (is_interest_now && !self.ledger.is_disturbed))
             && is_simple
             && id >= self.ledger.first_unchecked
-            && readers.iter().all(is_done);
+            && (came_first || readers.iter().all(is_done));
         Removed::by("no consumer needs it", is_possible, is_unwanted)
     }
 
@@ -694,6 +839,29 @@ impl Ledger {
             }
         }
         stored
+    }
+
+    /// The messages with these sequences that a consumer must have delivered before a later message.
+    pub(super) fn owed_in_order(
+        &self,
+        name: &str,
+        consumer: &str,
+        sequences: Range<u64>,
+        now: Time,
+    ) -> Vec<MessageId> {
+        let stream = &self.streams[name];
+        let consumer = &stream.consumers[consumer];
+        if !consumer.configs.always(|rules| rules.keeps_order) {
+            return Vec::new();
+        }
+        let (survey, present) = (Survey::default(), BTreeMap::new());
+        let judge = Judge::new(self, &survey, &present, now);
+        let owed = stream.entries.iter().filter(|(id, entry)| {
+            matches!(entry, Entry::Stored { sequence, .. } if sequences.contains(sequence))
+                && !self.may_lose_delivery(self.messages[**id].sent)
+                && judge.owes(name, consumer, **id).is_ok()
+        });
+        owed.map(|(id, _)| *id).collect()
     }
 
     pub(super) fn may_be_cancelled(&self, schedule: MessageId) -> bool {

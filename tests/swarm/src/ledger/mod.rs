@@ -43,6 +43,9 @@ const NEXT_CHECK: Time = Time::MAX;
 /// How long after a fault a server may need to learn the current assignments.
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(12);
 
+/// A replica that is cut off serves reads for about 4 s, and a pause lasts 4.5 s at most.
+const MAX_STALENESS: Duration = Duration::from_secs(6);
+
 /// What a client has learned about its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
@@ -93,6 +96,16 @@ impl Published {
 
     fn is_schedule(&self) -> bool {
         self.header("Nats-Schedule").is_some()
+    }
+
+    /// A bound on the bytes that the message takes in a stream.
+    fn stored_bytes(&self, stream: &str) -> u64 {
+        const FRAMING_AND_SUBJECT: usize = 120;
+        const HEADERS_OF_SERVER: usize = 250;
+        let headers = self.headers.iter().map(|(name, value)| name.len() + value.len() + 4);
+        let is_as_published = stream == self.stream() && self.schedule.is_none();
+        let added = FRAMING_AND_SUBJECT + if is_as_published { 0 } else { HEADERS_OF_SERVER };
+        (self.payload_bytes + headers.sum::<usize>() + added) as u64
     }
 
     fn time_to_live(&self) -> Option<Duration> {
@@ -223,6 +236,8 @@ pub(crate) struct Ledger {
     is_disturbed: bool,
     /// Since the last check, the operator has changed a leader, a peer or a worker.
     has_moved: bool,
+    /// Since the last check, a replica may have served reads while far behind its leader.
+    allows_stale_reads: bool,
     /// For each schedule, the messages that may have cancelled the schedule.
     cancellations: BTreeMap<MessageId, Vec<MessageId>>,
     /// Until this time, a server may still act on an assignment that was replaced.
@@ -322,6 +337,21 @@ impl Ledger {
         self.has_moved = true;
     }
 
+    pub(crate) fn allow_stale_reads(&mut self) {
+        self.allows_stale_reads = true;
+    }
+
+    /// Whether one stream has given two messages sequences in this order.
+    fn precedes(&self, earlier: MessageId, later: MessageId) -> bool {
+        let stream = &self.streams[self.messages[later].stream()];
+        let sequence = |id| match stream.entries.get(&id) {
+            Some(Entry::Stored { sequence, .. }) => Some(*sequence),
+            _ => None,
+        };
+        !stream.lifetime.has_rewound
+            && sequence(earlier).zip(sequence(later)).is_some_and(|(one, other)| one < other)
+    }
+
     /// Whether all faults have long ended, and nothing has moved since the last check.
     pub(crate) fn is_calm(&self, now: Time) -> bool {
         !self.has_moved && now >= self.lags_until
@@ -331,6 +361,13 @@ impl Ledger {
     pub(crate) fn fault(&mut self, end: Time) {
         self.is_disturbed = true;
         self.lags_until = self.lags_until.max(end + CATCHES_UP_WITHIN);
+    }
+
+    /// Whether a worker may miss a delivery of a message that was sent at this time.
+    fn may_lose_delivery(&self, sent: Time) -> bool {
+        // A standalone server has no peer that could still be catching up.
+        let spared = if self.is_standalone { CATCHES_UP_WITHIN } else { Duration::ZERO };
+        self.has_moved || (self.is_disturbed && sent + spared <= self.lags_until)
     }
 
     pub(crate) fn is_disturbed(&self) -> bool {

@@ -159,6 +159,8 @@ pub(super) struct ConsumerRules {
     pub needs_no_acks: bool,
     /// The consumer repeats each delivery until a worker has acknowledged that very message.
     pub is_reliable: bool,
+    /// The first deliveries follow the order of the stream.
+    pub keeps_order: bool,
     /// 0 for the replicas of the stream.
     pub replicas: u64,
     pub is_in_memory: bool,
@@ -185,6 +187,7 @@ impl ConsumerRules {
             is_explicit,
             needs_no_acks: config["ack_policy"] == "none",
             is_reliable: is_explicit && max_deliver == u64::MAX,
+            keeps_order: config["metadata"]["max_ack_pending_per_subject"].is_null(),
             replicas: if is_ephemeral { 1 } else { replicas },
             is_in_memory: config["mem_storage"] == true,
             is_ephemeral,

@@ -22,7 +22,7 @@ impl History {
         history.ledger.request_stream("A", &history.config);
         history.ledger.answer_stream("A", Outcome::Confirmed);
         if let Some(config) = consumer {
-            history.ledger.request_consumer("A.c", &config);
+            history.ledger.request_consumer("A.c", &config, second(0));
             history.ledger.answer_consumer("A.c", Outcome::Confirmed, second(0));
             history.consumers.insert("c".to_owned(), json!({ "config": config }));
         }
@@ -132,4 +132,39 @@ fn an_interest_stream_keeps_a_message_until_its_consumer_has_finished() {
     assert_eq!(history.verify(&[1, 2], false), None);
     assert_eq!(history.verify(&[1, 2], true), Some(Kind::NotDelivered));
     assert_eq!(history.deliver(0, 5), Some(Kind::Redelivered));
+}
+
+#[test]
+fn a_purge_that_has_spared_a_message_has_spared_the_later_ones() {
+    let mut history = History::new(json!({}), None);
+    history.ledger.request_removal("A", true, &json!({ "keep": 2 }), second(3));
+    history.ledger.answer_removal("A", Outcome::Confirmed, second(4));
+    assert_eq!(
+        [history.verify(&[1, 2], false), history.verify(&[1], false)],
+        [None, Some(Kind::Lost)]
+    );
+}
+
+#[test]
+fn a_later_purge_does_not_excuse_a_skipped_message() {
+    for (delivered, expected) in [([0, 1], None), ([0, 2], Some(Kind::NotDelivered))] {
+        let consumer = json!({ "durable_name": "c", "ack_policy": "explicit" });
+        let mut history = History::new(json!({ "max_msgs": 3 }), Some(consumer));
+        assert_eq!(delivered.map(|id| history.deliver(id, 3)), [None, None]);
+        history.ledger.request_removal("A", true, &json!({}), second(4));
+        history.ledger.answer_removal("A", Outcome::Confirmed, second(5));
+        assert_eq!(history.verify(&[], true), expected);
+    }
+}
+
+#[test]
+fn a_read_may_miss_only_recent_messages() {
+    let mut history = History::new(json!({ "num_replicas": 3 }), None);
+    history.ledger.fault(second(20));
+    let mut read = |at| {
+        let request = (&json!({ "last_by_subj": "A.x" }), true);
+        let read = history.ledger.verify_read("A", request, None, second(at), second(at));
+        read.err().map(|violation| violation.kind)
+    };
+    assert_eq!([read(5), read(10)], [None, Some(Kind::WrongRead)]);
 }

@@ -3,7 +3,7 @@
 use super::consumers::Consumer;
 use super::fate::{Fate, Judge};
 use super::rules::{Configs, ConsumerRules, Retention, StreamRules, matches, text};
-use super::{Entry, Ledger, MessageId, NEXT_CHECK, Published, Stream};
+use super::{Entry, Ledger, MAX_STALENESS, MessageId, NEXT_CHECK, Published, Stream};
 use crate::violation::{Checked, require};
 use crate::{Content, Kind, Problem, Time, Violation};
 use serde_json::Value;
@@ -60,9 +60,9 @@ impl Ledger {
             verify_assets(name, stream, surveyed)?;
             let Some(surveyed) = surveyed else { continue };
 
+            self.verify_schedules(&judge, name, &present[name.as_str()])?;
             self.verify_messages(&judge, name, &present[name.as_str()], &mut certainty)?;
             self.verify_headers(name, surveyed, &present[name.as_str()])?;
-            self.verify_schedules(&judge, name, &present[name.as_str()])?;
             self.verify_copy(&judge, name, surveyed, &present)?;
             verify_limits(name, surveyed)?;
             if survey.is_drained {
@@ -323,7 +323,10 @@ impl Ledger {
         let Some(consumer) = self.streams[name].consumers.get(consumer_name) else { return Ok(()) };
         let repeats = consumer.configs.always(|rules| rules.is_reliable);
         for (id, message) in self.messages.iter().enumerate() {
-            let is_owed = judge.owes(name, consumer, id);
+            let owed = judge.owes(name, consumer, id);
+            // A message that was removed after the consumer had passed it is owed only once.
+            let (is_owed, repeats) =
+                (owed.is_ok() || consumer.passed.contains(&id), repeats && owed.is_ok());
             let delivery = consumer.deliveries.get(&id);
             let is_done = delivery.is_some_and(|it| it.finished.is_some() || !repeats);
             let verb = if delivery.is_some() { "redelivered" } else { "delivered" };
@@ -339,8 +342,11 @@ impl Ledger {
             let is_wanted =
                 is_later && consumer.may_take(&message.subject) && !judge.never_had(name, id);
             if self.counts_in(name, id) && (is_owed || is_wanted) {
-                let verdict = if is_owed { "owed" } else { "uncertain" };
-                *certainty.entry(["deliveries", verdict, ""]).or_default() += 1;
+                let verdict = match owed {
+                    Err(reason) if !is_owed => ["deliveries", "uncertain", reason],
+                    _ => ["deliveries", "owed", ""],
+                };
+                *certainty.entry(verdict).or_default() += 1;
             }
         }
         Ok(())
@@ -414,13 +420,15 @@ impl Ledger {
             skipped = if is_last { sequence + 1..=last } else { first..=sequence - 1 };
         }
 
-        // Any replica may answer an ordinary read, and only a check shows that all have a message.
+        // Any replica may answer an ordinary read, so the read may miss a recent message.
         let is_skipped = |message: &Published, sequence: u64| {
             skipped.contains(&sequence) && matches(&filter, &message.subject)
         };
         for (id, sequence) in self.certainly_stored(name, is_skipped, sent, now) {
-            let is_missed =
-                (is_strong || (id < self.first_unchecked && !self.is_disturbed)) && !is_doubted;
+            let is_old = !self.allows_stale_reads
+                && matches!(self.streams[name].entries[&id], Entry::Stored { until, .. } if until + MAX_STALENESS <= sent);
+            let is_everywhere = is_old || (id < self.first_unchecked && !self.is_disturbed);
+            let is_missed = (is_strong || is_everywhere) && !is_doubted;
             require!(!is_missed, WrongRead, name, "{request} misses sequence {sequence}");
         }
         Ok(())
@@ -447,7 +455,11 @@ impl Ledger {
             }
 
             stream.configs = Configs::observed(surveyed.map(|it| it.rules.clone()));
-            stream.removals.clear();
+            // A purge up to a sequence makes a mirror skip messages that have yet to be published.
+            let is_mirror = surveyed.is_some_and(|it| it.rules.is_mirror);
+            stream
+                .removals
+                .retain(|it| is_mirror && it.sequences.start == 0 && it.sequences.end < u64::MAX);
             stream.doubts.clear();
             stream.deleted = None;
             stream.undone = Default::default();
@@ -463,6 +475,7 @@ impl Ledger {
         self.first_unchecked = self.next_id();
         self.is_disturbed = false;
         self.has_moved = false;
+        self.allows_stale_reads = false;
         self.lags_until = now;
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! A check: the faults end, the servers heal, and the ledger judges what the servers show.
 //!
 //! 1. While the workers behave as before, every replica must hold what the ledger demands.
-//! 2. Every stream must answer a publish.
+//! 2. Every stream must answer a publish, unless nothing has happened yet.
 //! 3. Every consumer gets a worker that acknowledges everything. Each consumer must then deliver
 //!    what it owes, and the streams and the list of problems must again be as the ledger demands.
 
@@ -11,8 +11,8 @@ use crate::ledger::{Certainty, OVERHEAD_BYTES, Outcome, Survey, SurveyedStream};
 use crate::program::{Answer, Work};
 use crate::violation::{Checked, require};
 use crate::{Account, Content, Kind, Violation};
-use serde_json::Value;
-use std::collections::BTreeMap;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Servers hold or repeat a request for up to 5 s. No request may take effect during a check.
@@ -28,9 +28,10 @@ impl Runner<'_> {
             self.tick(Duration::MAX)?;
         }
         self.outlast_faults()?;
-        if !self.producers.is_empty() {
+        if !self.producers.is_empty() || !self.polls.is_empty() {
             self.wait(Duration::from_secs(1))?;
             self.producers.clear();
+            self.polls.clear();
         }
         self.deployment.note("the check begins");
         self.wait(if self.ledger.is_disturbed() {
@@ -48,7 +49,9 @@ impl Runner<'_> {
         })?;
         self.count_verdicts(certainty, "messages");
 
-        for (name, stream) in &survey.streams {
+        // Streams that have never had a message behave differently, so a first check leaves them so.
+        let is_pristine = self.ledger.next_id() == 0 && !self.ledger.is_disturbed();
+        for (name, stream) in survey.streams.iter().filter(|_| !is_pristine) {
             if elements(&stream.config["subjects"]).any(|subject| *subject == format!("{name}.>")) {
                 self.eventually(|runner| {
                     require!(runner.probe(name)?, NotHealed, name, "the stream takes no publish");
@@ -67,6 +70,10 @@ impl Runner<'_> {
         self.count_verdicts(certainty, "deliveries");
 
         self.ledger.accept(&survey, self.deployment.now())?;
+        // The survey reads by sequence, and so does not use the index of subjects.
+        for subject in ["A.x", "A.y", "A.z"] {
+            self.get("A", false, &json!({ "last_by_subj": subject }))?;
+        }
         for behaviour in behaviours {
             if !behaviour.answers.is_empty() {
                 self.set_worker(&behaviour)?;
@@ -150,7 +157,11 @@ impl Runner<'_> {
                     Some(worker) => worker.behaviour.clone(),
                     None => Work { consumer, ..Work::default() },
                 };
-                self.set_worker(&Work { answers: vec![Answer::AckSync], ..former.clone() })?;
+                self.set_worker(&Work {
+                    answers: vec![Answer::AckSync],
+                    pulls: 0,
+                    ..former.clone()
+                })?;
                 behaviours.push(former);
             }
         }
@@ -188,6 +199,7 @@ impl Runner<'_> {
         for (name, info, consumers) in infos {
             let peers = 1 + elements(&info["cluster"]["replicas"]).count();
             let content = self.common_content(&name, peers)?;
+            verify_state(&name, &info["state"], &content)?;
             if is_drained && self.servers > 1 {
                 self.compare_consumers(&name, &consumers)?;
             }
@@ -359,4 +371,20 @@ impl Runner<'_> {
             Ok(())
         })
     }
+}
+
+/// Checks that the `state` in a stream's info describes the messages of the stream.
+fn verify_state(name: &str, state: &Value, content: &Content) -> Checked {
+    let subjects = BTreeSet::from_iter(content.messages.values().map(|it| &it.subject));
+    for (field, expected) in [
+        ("messages", Some(content.messages.len() as u64)),
+        ("num_subjects", Some(subjects.len() as u64)),
+        ("first_seq", content.messages.keys().next().copied()),
+        ("last_seq", Some(content.last_sequence)),
+    ] {
+        let reported = state[field].as_u64().unwrap_or(0);
+        let is_right = expected.is_none_or(|expected| expected == reported);
+        require!(is_right, WrongCount, name, "the info has {field} {reported}, not {expected:?}");
+    }
+    Ok(())
 }

@@ -41,12 +41,14 @@ impl Faults {
 impl Runner<'_> {
     pub(super) fn plan_fault(&mut self, step: &FaultStep) -> Checked {
         self.faults.planned.push((self.now() + Duration::from_millis(step.after), step.clone()));
-        self.run_faults();
-        Ok(())
+        self.run_faults()
     }
 
-    pub(super) fn run_faults(&mut self) {
+    pub(super) fn run_faults(&mut self) -> Checked {
         let now = self.now();
+        if self.faults.due().is_none_or(|due| now < due) {
+            return Ok(());
+        }
         let due: Vec<_> = self.faults.planned.extract_if(.., |(start, _)| *start <= now).collect();
         for (_, step) in due {
             let servers = match step.on.strip_prefix('s').and_then(|number| number.parse().ok()) {
@@ -62,6 +64,8 @@ impl Runner<'_> {
                 self.end_fault(server);
             }
         }
+        // Clients notice that a restart has ended their subscriptions, before they publish again.
+        self.receive_replies()
     }
 
     fn begin_fault(&mut self, server: usize, step: &FaultStep) {
@@ -119,11 +123,12 @@ impl Runner<'_> {
             Fault::FullDisk => return self.ledger.add_event("full disk"),
             Fault::ReadError => return self.ledger.add_event("read error"),
             Fault::MissingDirectory => return self.ledger.add_event("missing directory"),
+            // A follower takes the delayed heartbeats of its leader for current.
+            Fault::SlowLink => return self.ledger.allow_stale_reads(),
             Fault::Pause
             | Fault::Isolate
             | Fault::CutLink
             | Fault::LoseMessages
-            | Fault::SlowLink
             | Fault::SlowDisk
             | Fault::Observer => return,
         };

@@ -1,13 +1,14 @@
 //! Executes a program on a deployment, and feeds the ledger.
 //!
 //! The steps are the actions of one operator, who waits for the reply to each request. Producers,
-//! workers and faults continue in the background, in [`Runner::tick`].
+//! polls, workers and faults continue in the background, in [`Runner::tick`].
 
 mod check;
 mod devices;
 mod faults;
 mod operator;
 mod producers;
+mod readers;
 mod workers;
 
 use crate::ledger::{Ledger, MessageId, Outcome};
@@ -18,6 +19,7 @@ use devices::Devices;
 use faults::Faults;
 use operator::Archive;
 use producers::Producer;
+use readers::Get;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -90,6 +92,7 @@ pub fn run(
         configs: BTreeMap::new(),
         archives: BTreeMap::new(),
         producers: Vec::new(),
+        polls: Vec::new(),
         workers: BTreeMap::new(),
         faults: Faults::default(),
         has_client_failed: false,
@@ -116,6 +119,7 @@ pub fn run(
 enum Requester {
     Operator,
     Producer(MessageId),
+    Reader(Get),
     /// An acknowledgement of a delivery.
     Worker {
         consumer: String,
@@ -152,6 +156,8 @@ struct Runner<'a> {
     configs: BTreeMap<String, Value>,
     archives: BTreeMap<String, Archive>,
     producers: Vec<Producer>,
+    /// The next get of each `poll` step.
+    polls: Vec<Get>,
     workers: BTreeMap<String, Worker>,
     faults: Faults,
     /// A producer or worker has seen a violation, which no later observation can undo.
@@ -168,6 +174,7 @@ impl Runner<'_> {
             Step::Purge { stream, request } => self.remove_messages(stream, true, request),
             Step::DeleteMessage { stream, request } => self.remove_messages(stream, false, request),
             Step::Get { stream, direct, request } => self.get(stream, *direct, request),
+            Step::Poll { stream, direct, request } => self.start_poll(stream, *direct, request),
             Step::Backup { stream, request } => self.back_up(stream, request),
             Step::Restore { stream, config } => self.restore(stream, config),
             Step::Consumer { name, config } => self.put_consumer(name, config),
@@ -194,21 +201,23 @@ impl Runner<'_> {
     fn tick(&mut self, limit: Duration) -> Checked {
         let late_answers = self.workers.values().filter_map(Worker::due);
         let producers = self.producers.iter().map(Producer::due);
-        let due = producers.chain(late_answers).chain(self.faults.due()).min();
+        let polls = self.polls.iter().map(|get| get.time);
+        let due = producers.chain(polls).chain(late_answers).chain(self.faults.due()).min();
         let until_due = due.map_or(limit, |due| due.saturating_sub(self.now()).max(BUSY_TICK));
         self.deployment.advance(self.tick.min(limit).min(until_due));
         self.tick = IDLE_TICK.min(self.tick * 2);
         if self.deployment.has_real_time() {
             // A busy machine delays a server as a short pause does.
             self.ledger.fault(self.deployment.now());
+            self.ledger.allow_stale_reads();
         }
 
         let outcome = self.receive_replies().and_then(|()| self.run_workers());
-        let outcome = outcome.and_then(|()| self.run_devices());
+        let outcome = outcome.and_then(|()| self.run_devices()).and_then(|()| self.run_faults());
         self.has_client_failed |= outcome.is_err();
         outcome?;
-        self.run_faults();
         self.run_producers();
+        self.run_polls();
         Ok(())
     }
 
@@ -252,10 +261,17 @@ impl Runner<'_> {
 
     fn receive_replies(&mut self) -> Checked {
         for (key, inbox) in self.inboxes.clone() {
-            let Some(replies) = self.deployment.receive(inbox) else {
-                self.inboxes.remove(&key);
-                continue;
-            };
+            let mut replies = Vec::new();
+            loop {
+                match self.deployment.receive(inbox) {
+                    Some(arrived) if arrived.is_empty() => break,
+                    Some(arrived) => replies.extend(arrived),
+                    None => {
+                        self.inboxes.remove(&key);
+                        break;
+                    }
+                }
+            }
             for reply in replies {
                 let number = reply.subject.rsplit('.').next().and_then(|it| it.parse().ok());
                 let number: usize =
@@ -263,6 +279,7 @@ impl Runner<'_> {
                 match self.requests[number].clone() {
                     Requester::Operator => self.response = self.response.take().or(Some(reply)),
                     Requester::Producer(id) => self.publish_answered(id, &reply)?,
+                    Requester::Reader(get) => self.get_answered(&get, &reply)?,
                     Requester::Worker { consumer, id, sequence, sent }
                         if reply.status().is_none() =>
                     {

@@ -74,7 +74,7 @@ impl Runner<'_> {
     }
 
     /// Replaces a subject in the place of `seq` by the subject's latest sequence.
-    fn with_sequence(&self, stream: &str, request: &Value) -> Value {
+    pub(super) fn with_sequence(&self, stream: &str, request: &Value) -> Value {
         let mut request = request.clone();
         if let Some(subject) = request["seq"].as_str() {
             request["seq"] = self.ledger.last_sequence(stream, subject).max(1).into();
@@ -94,35 +94,6 @@ impl Runner<'_> {
         let (outcome, _) = self.call(&format!("{api}.{stream}"), request)?;
         self.ledger.answer_removal(stream, outcome, self.deployment.now());
         Ok(())
-    }
-
-    pub(super) fn get(&mut self, stream: &str, is_direct: bool, request: &Value) -> Checked {
-        const NO_MESSAGE: u64 = 10037;
-        let Some(server) = self.next_server() else { return Ok(()) };
-        let request = &self.with_sequence(stream, request);
-        let api = if is_direct { "DIRECT.GET" } else { "STREAM.MSG.GET" };
-        let (sent, subject) = (self.now(), format!("$JS.API.{api}.{stream}"));
-        let message = Message::new(&subject, request.to_string());
-        let Some(reply) = self.request_at(server, Account::Application, message)? else {
-            return Ok(());
-        };
-
-        let (_, response) = classify(&reply);
-        let stored = &response["message"];
-        let found = if let Some(sequence) = reply.header_value("Nats-Sequence") {
-            let subject = reply.header_value("Nats-Subject").unwrap_or_default();
-            Some((sequence.parse().expect("a sequence"), subject, Some(&reply.payload[..])))
-        } else if let Some((sequence, subject)) =
-            stored["seq"].as_u64().zip(stored["subject"].as_str())
-        {
-            Some((sequence, subject, None))
-        } else if reply.status() == Some(404) || response["error"]["err_code"] == NO_MESSAGE {
-            None
-        } else {
-            return Ok(());
-        };
-        self.count_call(api, Outcome::Confirmed);
-        self.ledger.verify_read(stream, (request, is_direct), found, sent, self.deployment.now())
     }
 
     pub(super) fn back_up(&mut self, stream: &str, settings: &Value) -> Checked {
@@ -190,7 +161,8 @@ impl Runner<'_> {
                 "the restore has not brought back {consumer}"
             );
         }
-        Ok(())
+        // The ledger can then tell that the next publish is later than the restore.
+        self.wait(Duration::from_millis(1))
     }
 
     fn upload(&mut self, stream: &str, archive: &Archive) -> Checked<Outcome> {
@@ -232,7 +204,7 @@ impl Runner<'_> {
             self.ledger.disturb();
         }
 
-        self.ledger.request_consumer(asset, &config);
+        self.ledger.request_consumer(asset, &config, self.deployment.now());
         let request = json!({ "stream_name": stream, "config": config });
         let (outcome, _) = self.call(&format!("CONSUMER.CREATE.{asset}"), &request)?;
         self.ledger.answer_consumer(asset, outcome, self.deployment.now());

@@ -21,6 +21,8 @@ pub(super) struct Worker {
     inbox: Option<Inbox>,
     pull: Option<Pull>,
     next_pull: Time,
+    /// The pulls that the worker has sent with its present behaviour.
+    pulls: u64,
     /// The id under which a priority group has pinned the worker.
     pin: Option<String>,
     deliveries: usize,
@@ -63,6 +65,11 @@ impl Worker {
         self.has_given_up && self.behaviour.keeps_inbox
     }
 
+    fn wants_pull(&self, now: Time) -> bool {
+        let has_pulls_left = self.behaviour.pulls == 0 || self.pulls < self.behaviour.pulls;
+        self.pull.is_none() && now >= self.next_pull && has_pulls_left
+    }
+
     fn expires(&self) -> Duration {
         Duration::from_millis(if self.behaviour.expires == 0 {
             30_000
@@ -79,7 +86,9 @@ impl Worker {
 impl Runner<'_> {
     pub(super) fn set_worker(&mut self, work: &Work) -> Checked {
         if !work.answers.is_empty() {
-            self.workers.entry(work.consumer.clone()).or_default().behaviour = work.clone();
+            let worker = self.workers.entry(work.consumer.clone()).or_default();
+            worker.behaviour = work.clone();
+            worker.pulls = 0;
         } else if let Some(mut worker) = self.workers.remove(&work.consumer) {
             self.ledger.disturb();
             self.close_inbox(&mut worker);
@@ -135,9 +144,7 @@ impl Runner<'_> {
 
         match push_subject {
             Some(subject) if worker.inbox.is_none() => self.open_inbox(worker, subject),
-            None if worker.pull.is_none() && self.now() >= worker.next_pull => {
-                self.pull(worker, group)
-            }
+            None if worker.wants_pull(self.now()) => self.pull(worker, group),
             _ => {}
         }
         Ok(())
@@ -179,6 +186,7 @@ impl Runner<'_> {
         let message =
             Message { reply: inbox.subject.clone(), ..Message::new(&subject, request.to_string()) };
         self.send(inbox.server, Account::Application, message, Requester::Nobody);
+        worker.pulls += 1;
         worker.pull = Some(Pull { messages_left: batch, last_heard: self.now() });
     }
 

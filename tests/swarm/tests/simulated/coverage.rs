@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 
 /// The runner adds names of its own to the requests of a program.
-const RUNNER: [&str; 3] = [
+const RUNNER: [&str; 4] = [
     include_str!("../../src/run/operator.rs"),
     include_str!("../../src/run/producers.rs"),
+    include_str!("../../src/run/readers.rs"),
     include_str!("../../src/run/workers.rs"),
 ];
 

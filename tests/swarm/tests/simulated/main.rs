@@ -15,7 +15,7 @@ use swarm::{KnownDefect, Program, Tally, Violation, generate, shrink};
 const SHRINK_RUNS: usize = 400;
 
 /// The highest shares of uncertain verdicts, in percent. Forty seeds vary widely.
-const MAX_UNCERTAIN_PERCENT: [(&str, u64); 2] = [("messages", 75), ("deliveries", 90)];
+const MAX_UNCERTAIN_PERCENT: [(&str, u64); 2] = [("messages", 55), ("deliveries", 65)];
 
 /// Returns the outcome of a program, and its log.
 fn simulate(program: &Program, tally: &mut Tally) -> (Result<(), Violation>, String) {

@@ -27,6 +27,8 @@ const ID_SUFFIXES: [&str; 8] = ["", "a", "b", "c", "d", "e", "f", "g"];
 
 pub struct Simulator {
     cluster: TestCluster,
+    /// The longest time of a job on a disk without a fault.
+    job_time: Duration,
     starts: Vec<usize>,
     /// The server of each subscription that has not ended.
     subscriptions: BTreeMap<Subscription, usize>,
@@ -121,9 +123,11 @@ impl Simulator {
         let transit = cluster.transit();
         transit.random = Random::new(setup.seed);
         transit.delay = Duration::from_millis(1 + setup.extra_delay);
-        transit.job_time = (0..setup.servers).map(|server| (server, USUAL_JOB)).collect();
+        let job_time = USUAL_JOB + Duration::from_millis(setup.extra_job_time);
+        transit.job_time = (0..setup.servers).map(|server| (server, job_time)).collect();
         Simulator {
             cluster,
+            job_time,
             starts: vec![0; setup.servers],
             subscriptions: BTreeMap::new(),
             faults: BTreeMap::new(),
@@ -374,14 +378,16 @@ impl Deployment for Simulator {
             Fault::LameDuck => self.stop(server),
             Fault::PowerLossInWrite if self.cluster.runs(server) => self.kill(server, true),
             // The server reads its connections in any order.
-            Fault::Pause if choice % 2 == 1 => self.cluster.resume_with_clients_first(server),
+            Fault::Pause if !choice.is_multiple_of(4) => {
+                self.cluster.resume_with_clients_first(server)
+            }
             Fault::Pause => self.cluster.resume(server),
             Fault::MissingDirectory => self.mount(server, &stream),
             Fault::Isolate => self.cluster.cut_off(server, false),
             Fault::CutLink => _ = self.cluster.transit().cuts.remove(&link),
             Fault::LoseMessages => self.cluster.transit().loss = 0,
             Fault::SlowLink => _ = self.cluster.transit().bandwidth.remove(&server),
-            Fault::SlowDisk => _ = self.cluster.transit().job_time.insert(server, USUAL_JOB),
+            Fault::SlowDisk => _ = self.cluster.transit().job_time.insert(server, self.job_time),
             Fault::FullDisk => self.cluster.disk(server).set_capacity(None),
             Fault::ReadError => _ = self.cluster.disk(server).end_outage(),
             Fault::Observer => {
