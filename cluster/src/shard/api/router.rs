@@ -964,6 +964,13 @@ impl Router {
                 request.serve_locally(cx);
             }
             Call::Stream { call: StreamCall::Snapshot, .. } => {
+                // The backup would show messages as removed that a peer may still have.
+                let group = assets.replicas().group_of(asset, cx.engine);
+                let replica = group.and_then(|id| assets.replicas().stream(id));
+                if replica.is_some_and(|it| it.has_absences()) {
+                    return request.refuse(call, ErrorKind::ClusterNotAvail.into(), cx);
+                }
+
                 let has_old_peers = cx.meta_members().iter().any(|peer| cx.nodes.is_old(*peer));
                 cx.engine_context().set_old_peers(has_old_peers);
                 // The engine reports what is wrong with a request.

@@ -252,7 +252,7 @@ impl Check<'_> {
         if replica.is_catching_up() || replica.awaits_snapshot() {
             return Some("stream catching up".to_owned());
         }
-        if replica.recovers_from_loss() {
+        if replica.recovers_from_loss() || replica.has_absences() {
             let problem = self.group_problem(id, &assignment.group, replica.leads());
             return problem.or_else(|| Some("stream catching up".to_owned()));
         }

@@ -113,6 +113,16 @@ impl CatchupSenders {
             return;
         }
 
+        if request.state_only {
+            return replica.send_state(&request, &message.reply, cx);
+        }
+        // The replica will soon know whether the messages are removed, unless it waits for a peer.
+        if !replica.is_catching_up()
+            && replica.next_absent(request.first_seq).is_some_and(|it| it <= request.last_seq)
+        {
+            return;
+        }
+
         let stream = cx.engine.stream(replica.stream());
         let stored = stream.map(|stream| stream.position().min(stream.last_sequence()));
         let ids = stream.filter(|_| request.removed_ids).map_or(0..0, Stream::id_positions);
@@ -271,7 +281,8 @@ impl CatchupSenders {
 
                 let Some(stream) = cx.engine.replica(replica.stream()) else { break };
                 let mut header = Vec::new();
-                let (entry, bytes) = match served.next_with_ids(stream, &mut header) {
+                let absent = replica.next_absent(served.next.get());
+                let (entry, bytes) = match served.next_with_ids(stream, absent, &mut header) {
                     Ok(weighed) => weighed,
                     Err(error) => {
                         let text =
@@ -384,13 +395,14 @@ impl CatchupSender {
     fn next_with_ids(
         &mut self,
         stream: &mut Stream,
+        absent: Option<u64>,
         header: &mut Vec<u8>,
     ) -> Result<(Bytes, usize), StoreError> {
         let carries_ids = !self.ids.is_empty()
             && (self.next == self.last
                 || stream.store().next_sequence_from(self.next).is_none_or(|it| it > self.last));
         if !carries_ids {
-            return self.next_entry(stream);
+            return self.next_entry(stream, absent);
         }
 
         let ids = stream.removed_ids(&mut self.ids, self.last);
@@ -398,7 +410,7 @@ impl CatchupSender {
             headers::append(header, REMOVED_IDS, &serde_json::json!(ids).to_string());
         }
         let (entry, bytes) = if self.ids.is_empty() {
-            self.next_entry(stream)?
+            self.next_entry(stream, absent)?
         } else {
             // An empty page is sent too, or the replica would take a long search for a stall.
             encode(&StreamOp::Gap { first: self.next.get(), count: 0 })?
@@ -406,8 +418,20 @@ impl CatchupSender {
         Ok((entry, bytes + header.len()))
     }
 
-    /// The next message, or the gap before it, with its [`weight`].
-    fn next_entry(&mut self, stream: &mut Stream) -> Result<(Bytes, usize), StoreError> {
+    /// The next message, or the gap before it, with its [`weight`]. A repair is not told that the
+    /// next [`absent`](StreamReplica::next_absent) message is removed.
+    fn next_entry(
+        &mut self,
+        stream: &mut Stream,
+        absent: Option<u64>,
+    ) -> Result<(Bytes, usize), StoreError> {
+        let absent = absent.filter(|_| self.is_repair).map(StreamSequence::new);
+        if absent == Some(self.next) {
+            let reply = repair::also_lost(self.next);
+            self.next = self.next.next();
+            return Ok((reply, 0));
+        }
+
         let found = match stream.store().load_next(&SubjectFilter::All, self.next) {
             Err(StoreError::CorruptMessage { .. }) if self.is_repair => {
                 let sequence = self.next;
@@ -436,6 +460,7 @@ impl CatchupSender {
             ),
             found => {
                 let end = found.found().map_or(self.last.next(), |message| message.sequence());
+                let end = absent.map_or(end, |absent| absent.min(end));
                 let count = end.min(self.last.next()).get().saturating_sub(first).max(1);
                 (StreamOp::Gap { first, count }, count)
             }

@@ -57,7 +57,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use stream_drains::StreamDrains;
 use streams::repair::{self, RepairCounts};
-use streams::{StreamReplica, StreamReplicas};
+use streams::{StreamReplica, StreamReplicas, absences};
 use wakeups::Wakeups;
 use write_back::WriteBack;
 use xxhash_rust::xxh64::xxh64;
@@ -521,6 +521,10 @@ impl Replicas {
             }
         } else if subject.starts_with("$JSC.SYNC.") || subject.starts_with(repair::PREFIX) {
             self.senders.start(subject, message, &mut self.streams, cx);
+        } else if let Some(id) = absences::group_of(subject) {
+            if let Some(replica) = self.streams.get_mut(&id) {
+                replica.state_received(subject, &message.payload, cx);
+            }
         } else if subject.starts_with("$JSC.ACK.") {
             self.senders.acknowledged(subject, message, cx);
         } else {

@@ -583,7 +583,8 @@ impl Ledger {
                 stream.losers.insert(server);
                 stream.lifetime.events.insert(event);
                 if is_majority_lost(&stream.losers, replicas) {
-                    stream.doubt(until, "loss");
+                    // The messages of a restore that has just ended count as a nanosecond younger.
+                    stream.doubt(until + Duration::from_nanos(1), "loss");
                     stream.linked_origins.clear();
                     // In a cluster, the meta group remembers the stream.
                     stream.configs.may_vanish |=

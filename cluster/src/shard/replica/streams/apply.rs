@@ -7,6 +7,7 @@
 //! Invariant: entries are applied in order, each after the one before it has ended.
 
 use super::StreamReplica;
+use super::absences::Absences;
 use super::catchup::CatchUp;
 use crate::entries::stream::{ClientRequest, Delete, Marker, Purge, StreamOp};
 use crate::raft::types::{Entry, EntryKind, Index, Record};
@@ -54,6 +55,8 @@ pub(super) struct Progress {
     pub led_through: Index,
     /// A snapshot that the store must install before anything else.
     pub snapshot: Option<ReplicatedState>,
+    /// The messages of the last snapshot that the store lacks for a reason that is not known yet.
+    pub absences: Option<Absences>,
     /// A record that is not fully applied, and its next entry.
     pub unfinished: Option<(Arc<Record>, usize)>,
     /// The job whose event the next entry waits for.
@@ -162,12 +165,13 @@ impl StreamReplica {
     pub(super) fn restore(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
         self.end_catch_up(cx);
         self.progress.unfinished = None;
-        self.await_snapshot(snapshot, cx);
+        self.await_snapshot(snapshot, false, cx);
     }
 
-    fn await_snapshot(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
+    fn await_snapshot(&mut self, snapshot: &[u8], is_entry: bool, cx: &mut ClusterContext<'_>) {
         match ReplicatedState::decode(snapshot) {
             Ok(state) => {
+                self.expect_messages(&state, is_entry, cx);
                 self.progress.snapshot = Some(state);
                 self.progress.followed = None;
                 if let Some(job @ StoreJob::Snapshot) = &mut self.progress.job {
@@ -224,6 +228,7 @@ impl StreamReplica {
             {
                 self.start_leading(term, cx);
             }
+            self.resolve_absences(cx);
             self.recover_from_loss(cx);
             self.compact_if_long(cx);
             self.update_status(cx);
@@ -233,7 +238,7 @@ impl StreamReplica {
     }
 
     fn resume_step(&mut self, cx: &mut ClusterContext<'_>) {
-        if self.start_snapshot_comparison(cx) {
+        if self.compare_with_snapshot(cx) {
             return;
         }
 
@@ -344,7 +349,7 @@ impl StreamReplica {
         match entry.kind {
             EntryKind::Normal => {}
             EntryKind::Snapshot => {
-                self.await_snapshot(&entry.data, cx);
+                self.await_snapshot(&entry.data, true, cx);
                 return EntryOutcome::Began;
             }
             _ => {
@@ -359,6 +364,9 @@ impl StreamReplica {
             Role::Follower => false,
         };
         let mut op = StreamOp::decode(&entry.data);
+        if let (Some(absences), Ok(op)) = (&mut self.progress.absences, &op) {
+            absences.record(op);
+        }
         // Who replies is decided now: the leader may have changed when the store's job ends.
         if role == Role::Follower
             && let Ok(

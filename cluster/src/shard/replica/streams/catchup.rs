@@ -146,7 +146,7 @@ impl CatchUp {
     }
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct SyncRequest {
     #[serde(default)]
     pub peer: String,
@@ -168,6 +168,9 @@ pub(crate) struct SyncRequest {
     /// Our extension: readers wait for these messages, so no rate applies.
     #[serde(default)]
     pub urgent: bool,
+    /// Our extension: the replica only asks which messages the peer [holds](super::absences).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub state_only: bool,
 }
 
 impl SyncRequest {
@@ -258,6 +261,7 @@ impl StreamReplica {
             state_headers: true,
             removed_ids: catch_up.repair.is_none(),
             urgent: is_urgent,
+            state_only: false,
         };
 
         let system = &cx.settings.system_account;
@@ -267,6 +271,7 @@ impl StreamReplica {
             let Some((first, last)) = repair::wanted(stream, !catch_up.last.is_zero()) else {
                 return;
             };
+            repair.asked_from = first;
             request.first_seq = first.get();
             request.last_seq = last.get();
             request.min_applied = cx.groups.handed_over(self.id).0;
@@ -483,12 +488,19 @@ impl StreamReplica {
 
         let Some(replica) = cx.engine.replica(self.stream) else { return };
         let mut is_complete = replica.last_sequence() >= catch_up.last;
+        let mut wants_next_part = false;
         if let Some(repair) = &mut catch_up.repair {
             let is_up_to_date = !catch_up.last.is_zero();
             let repairs =
                 repair.read(replica, &for_repair, others.as_deref(), is_up_to_date, cx.time);
             catch_up.has_job = !repairs.is_empty();
-            is_complete = !catch_up.has_job && repair::wanted(replica, is_up_to_date).is_none();
+            let wanted = repair::wanted(replica, is_up_to_date);
+            is_complete = !catch_up.has_job && wanted.is_none();
+            wants_next_part = !catch_up.has_job
+                && (is_over || catch_up.inbox.is_empty())
+                && wanted.is_some_and(|(first, _)| {
+                    std::mem::replace(&mut repair.asked_from, first) < first
+                });
             if catch_up.has_job
                 && cx.with_stream(self.stream, |it, cx| it.spawn_repair(repairs, cx)) == Some(true)
             {
@@ -508,6 +520,8 @@ impl StreamReplica {
                 }
             }
             self.end_catch_up(cx);
+        } else if wants_next_part && failure.is_none() {
+            self.request_catch_up(cx);
         } else if is_over {
             if is_garbled {
                 let text = format!("Catchup for stream {} got a bad message", self.label());

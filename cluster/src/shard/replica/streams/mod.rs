@@ -5,14 +5,17 @@
 //! snapshot replaces them in the log.
 //!
 //! Invariant: a replica reaches no other one. It reports itself consistent only while it has
-//! replayed its log and lacks no message. How it applies entries is in [`apply`], and how it
-//! fetches messages in [`catchup`], [`unserved`] and [`repair`].
+//! replayed its log and lacks no message. How it applies entries is in [`apply`], how it knows
+//! what it lacks in [`absences`], and how it fetches messages in [`catchup`], [`unserved`] and
+//! [`repair`].
 
+pub(super) mod absences;
 mod apply;
 pub(super) mod catchup;
 mod power_loss;
 pub(super) mod read_failure;
 pub(crate) mod repair;
+mod runs;
 mod unserved;
 
 use super::compaction::{PendingSnapshot, crowds_disk};
@@ -185,6 +188,7 @@ impl StreamReplica {
 
     /// Follows up on a run of records that it has applied.
     pub(super) fn applied(&mut self, cx: &mut ClusterContext<'_>) {
+        self.resolve_absences(cx);
         self.recover_from_loss(cx);
         self.compact_if_long(cx);
         if self.progress.current_at.is_none() {
@@ -196,6 +200,7 @@ impl StreamReplica {
     /// Leaves its group, and removes its log.
     pub(super) fn leave(mut self, cx: &mut ClusterContext<'_>) {
         self.end_catch_up(cx);
+        self.drop_absences(cx);
         cx.out.unsubscribe(&cx.settings.system_account, &self.sync, Target::Cluster);
         cx.close_group(self.id, &self.group);
         cx.changes.resume_deferred(&self.account, &self.name);
@@ -231,14 +236,14 @@ impl StreamReplica {
                 self.progress.replayed_through =
                     cx.groups.raft(self.id).map(|raft| raft.last().index).unwrap_or_default();
                 self.prepare_for_loss(cx);
+                self.forget_lost_tail(cx);
                 if let Some(snapshot) = snapshot {
                     self.restore(&snapshot.data, cx);
-                    self.compare_if_behind_snapshot(cx);
                 }
                 self.update_status(cx);
             }
             GroupEvent::Restore(snapshot) => {
-                self.loss.log_replaced(cx.engine.stream(stream));
+                self.loss.log_replaced();
                 self.restore(&snapshot.data, cx);
             }
             GroupEvent::Leads(term) => {
@@ -343,7 +348,13 @@ impl StreamReplica {
             self.skip_consumed(cx);
         }
         if self.loss.is_open() {
+            // Entries that no log has any more may have removed the absent messages.
+            self.drop_absences(cx);
             return self.recover_from_loss(cx);
+        }
+        if self.has_absences() {
+            // That comes back here.
+            return self.resolve_absences(cx);
         }
         if cx.engine.stream(self.stream).is_some_and(Stream::is_ahead_of_log) {
             self.propose_state(term, cx);
@@ -354,6 +365,7 @@ impl StreamReplica {
 
     /// Proposes a snapshot of the store as an entry.
     fn propose_state(&self, term: Term, cx: &mut ClusterContext<'_>) {
+        debug_assert!(!self.has_absences(), "the state would remove messages from the followers");
         let with_sources = cx.engine.settings().snapshot_sources;
         let replica = cx.engine.replica(self.stream);
         if let Some(Ok(state)) = replica.map(|replica| replica.committed_state(with_sources)) {
@@ -393,6 +405,7 @@ impl StreamReplica {
             cx.step_down(self.id, Some(successor));
         }
 
+        self.resolve_absences(cx);
         self.check_loss(cx);
         self.repair_if_damaged(cx);
         self.follow_limits(is_settling, cx);
@@ -472,6 +485,7 @@ impl StreamReplica {
             && (self.leads.is_some() || cx.groups.raft(self.id).is_none_or(has_applied))
             && !self.loss.is_open()
             && progress.snapshot.is_none()
+            && progress.absences.is_none()
             && progress.catch_up.is_none()
             && stream.lost().is_none();
 
@@ -633,6 +647,7 @@ impl StreamReplica {
         let Some((index, _)) = cx.groups.compactable(self.id) else { return };
         if self.snapshot.is_waiting()
             || self.loss.is_open()
+            || self.has_absences()
             || !self.can_apply(cx.engine)
             || !cx.engine.stream(self.stream).is_some_and(|stream| stream.matches_log())
         {

@@ -22,6 +22,7 @@ use crate::shard::replica::propose::propose_all;
 use jetstream::config::StorageType;
 use jetstream::shard::{Level, SavedTail};
 use jetstream::store::Store;
+use jetstream::store::deletes::ReplicatedState;
 use jetstream::store::error::StoreResult;
 use jetstream::stream::{StoreTail, Stream};
 use std::sync::{Arc, OnceLock};
@@ -42,8 +43,6 @@ pub(super) struct LossRecovery {
     /// The log was damaged at this start or at one that has saved a tail, and the replica has not
     /// been current since.
     is_suspect: bool,
-    /// The store must be compared with the snapshot that waits.
-    must_compare: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -57,7 +56,7 @@ enum Phase {
         /// The term in which this server has proposed the gap.
         skipped_in: Option<Term>,
     },
-    /// The state is applied. A snapshot is due, so that no replay compares the store with it again.
+    /// The state is applied. A snapshot is due, so that no replay cuts the store back again.
     Closed,
 }
 
@@ -77,23 +76,24 @@ impl LossRecovery {
         self.phase = Phase::Open { since: now, skipped_in: None };
     }
 
-    /// Records that a leader's snapshot has come, which may stand for all three steps, and for
-    /// the entries whose replay would have filled the holes of `stream`.
-    pub(super) fn log_replaced(&mut self, stream: Option<&Stream>) {
-        self.must_compare = self.is_suspect || self.is_open() || stream.is_some_and(may_have_holes);
+    /// Records that a leader's snapshot has come, which may stand for all three steps.
+    pub(super) fn log_replaced(&mut self) {
         self.phase = Phase::Idle;
+    }
+
+    /// Records that `stream` installs a snapshot. Returns whether that is the state of step 3.
+    pub(super) fn close_with(&mut self, snapshot: &ReplicatedState, stream: &Stream) -> bool {
+        let closes = self.is_open() && snapshot.last == stream.position();
+        if closes {
+            self.phase = Phase::Closed;
+        }
+        closes
     }
 }
 
 /// Whether a stream acknowledges messages that a power loss can take from its files.
 fn syncs_late(stream: &Stream) -> bool {
     stream.config().storage == StorageType::File && stream.guarantees().commit.interval().is_some()
-}
-
-/// Whether a store has messages that replay has not compared. With any `sync_interval` or none, a
-/// power loss can take the end of a block and leave the next one, which looks like a deletion.
-fn may_have_holes(stream: &Stream) -> bool {
-    stream.config().storage == StorageType::File && stream.is_ahead_of_log()
 }
 
 impl StreamReplica {
@@ -122,14 +122,6 @@ impl StreamReplica {
                 || self.saved_tail(cx).may_exist();
             cx.groups.set_loss_notice(self.id, Some(LOSS_NOTICE));
         }
-    }
-
-    /// Called when the log has opened with a snapshot. One that ends after the store is a leader's,
-    /// so no sync of the store has preceded it.
-    pub(super) fn compare_if_behind_snapshot(&mut self, cx: &ClusterContext<'_>) {
-        let Some(state) = &self.progress.snapshot else { return };
-        let Some(stream) = cx.engine.stream(self.stream) else { return };
-        self.loss.must_compare |= may_have_holes(stream) && stream.last_sequence() < state.last;
     }
 
     /// Whether the next entry must wait until a job has read the store's tail.
@@ -165,28 +157,6 @@ impl StreamReplica {
             }
         }
         self.loss.wants_tail
-    }
-
-    /// Starts a job that finds what a power loss has taken from the store, if the snapshot that
-    /// waits calls for that. Returns whether it did.
-    pub(super) fn start_snapshot_comparison(&mut self, cx: &mut ClusterContext<'_>) -> bool {
-        let Some(state) = &self.progress.snapshot else { return false };
-        let Some(stream) = cx.engine.stream(self.stream) else { return false };
-        if self.loss.is_open() && state.last == stream.position() {
-            self.loss.phase = Phase::Closed;
-            self.loss.must_compare = self.leads.is_none();
-        }
-        // A store that is ahead rightly lacks what later entries have removed.
-        if !std::mem::take(&mut self.loss.must_compare) || stream.last_sequence() > state.last {
-            return false;
-        }
-
-        let state = state.clone();
-        let compare = move |store: &mut dyn Store| {
-            store.mark_missing(&state);
-            None
-        };
-        cx.with_stream(self.stream, |it, cx| it.spawn_job(compare, cx)) == Some(true)
     }
 
     /// The periodic part: follows the configuration, and ends what nobody needs any more.
@@ -237,7 +207,8 @@ impl StreamReplica {
 
     /// Takes the next step, if the replica has applied the last one.
     pub(super) fn recover_from_loss(&mut self, cx: &mut ClusterContext<'_>) {
-        if self.loss.phase == Phase::Idle || !self.can_apply(cx.engine) {
+        let awaits_absences = self.loss.phase == Phase::Closed && self.has_absences();
+        if self.loss.phase == Phase::Idle || awaits_absences || !self.can_apply(cx.engine) {
             return;
         }
         let Some(stream) = cx.engine.stream(self.stream) else { return };

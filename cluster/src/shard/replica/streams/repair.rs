@@ -80,6 +80,8 @@ impl RepairCounts {
 pub(crate) struct Repair {
     /// The peer that was asked last.
     pub peer: Option<PeerId>,
+    /// The first sequence of the last request. Once that is settled, the next request is due.
+    pub asked_from: StreamSequence,
     /// The peers that have lost a sequence too.
     also_lost: BTreeMap<StreamSequence, BTreeSet<PeerId>>,
     /// What the peers that catch up have yet to fetch.

@@ -1,0 +1,714 @@
+//! A message is gone only if the log says so.
+//!
+//! A store cannot tell a removed message from one in a block file that has vanished. So a replica
+//! compares its store with every snapshot that it installs, including its own at a start. The
+//! comparison reads no block. A message that the snapshot has and the store lacks is *absent*.
+//! Replay checks the messages after the snapshot.
+//!
+//! An entry after the snapshot may have removed an absent message. A deletion names its sequence,
+//! but limits and roll-ups do not. So the replica applies its log, and then asks which messages a
+//! peer holds that has applied at least as many entries:
+//!
+//! * An absent message that a peer holds is missing, and is [repaired](super::repair).
+//! * If a complete peer does not hold the message, the message was removed.
+//! * Without such a peer, the message is missing unless the stream's [`Removals`] can explain it.
+//!
+//! Invariant: a replica with absent messages is not consistent, serves no publisher, takes no
+//! snapshot or backup, and reports none of those messages as removed to a repair.
+
+use super::StreamReplica;
+use super::catchup::SyncRequest;
+use super::repair;
+use super::runs::{Runs, held, single, without};
+use crate::entries::stream::{Marker, StreamOp};
+use crate::meta::group::peer_of;
+use crate::raft::types::{Index, PeerId, Term};
+use crate::raft::{Raft, State, Time};
+use crate::shard::ClusterContext;
+use bytes::Bytes;
+use jetstream::config::{RetentionPolicy, StorageType};
+use jetstream::shard::{ClientId, GroupId, Outgoing, Target};
+use jetstream::store::Store;
+use jetstream::store::deletes::{ReplicatedState, count_deleted};
+use jetstream::store::error::StoreResult;
+use jetstream::store::limits::Limits;
+use jetstream::stream::Stream;
+use jetstream::types::StreamSequence;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+/// The prefix of the subjects on which a replica learns what its peers hold. The id of the group, a
+/// random token and the id of the peer follow.
+pub(crate) const PREFIX: &str = "$JSC.HELD.";
+/// The first byte of a reply. The peer has yet to apply entries, or its store is busy.
+const NOT_YET: u8 = 0;
+/// The peer may lack messages itself. Its state follows if it has applied enough entries.
+const INCOMPLETE: u8 = 1;
+/// The peer has all messages. Its state follows.
+const COMPLETE: u8 = 2;
+
+/// How long a replica that cannot rely on its leader waits for its other peers.
+const MAX_WAIT: Time = Time::from_secs(5);
+/// How soon a peer is asked again after [`NOT_YET`].
+const RETRY_INTERVAL: Time = Time::from_millis(100);
+/// The first and the longest wait for a silent peer, whose state may take long to arrive.
+const SILENCE: (Time, Time) = (Time::from_secs(1), Time::from_secs(30));
+/// The most messages that are handed to one repair. The store lists each lost message in memory.
+const MAX_MARKED: u64 = 1 << 18;
+
+/// The absent messages of a replica; see the module.
+pub(super) struct Absences {
+    runs: Runs,
+    removals: Removals,
+    /// A message was applied since the snapshot. Only then can limits or roll-ups have acted.
+    has_messages: bool,
+    /// The store ended before the snapshot, so no later entry had been applied to the store.
+    was_behind: bool,
+    step: Step,
+}
+
+enum Step {
+    /// The store has yet to be compared with the snapshot that waits.
+    Due,
+    /// A job finds the absent messages.
+    Comparing(Arc<OnceLock<StoreResult<Runs>>>),
+    /// The replica applies its log.
+    Replaying,
+    Asking(Inquiry),
+    /// A job marks missing messages as lost, and returns those beyond [`MAX_MARKED`].
+    Marking(Arc<OnceLock<Runs>>),
+    /// All absent messages are missing, and wait for the end of the running repair.
+    Missing,
+}
+
+/// Which messages may have been removed since the snapshot without an entry that names them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Removals {
+    None,
+    /// The oldest messages, by age, by a limit of the stream, or by a purge of all subjects.
+    Oldest,
+    Any,
+}
+
+impl Removals {
+    fn of_limits(limits: Limits) -> Removals {
+        match limits {
+            Limits { per_subject: 1.., .. } => Removals::Any,
+            Limits { messages: 0, bytes: 0, .. } => Removals::None,
+            _ => Removals::Oldest,
+        }
+    }
+
+    /// What a replica removes by its own clock or consumers, as it does under a Go leader.
+    fn without_entries(stream: &Stream) -> Removals {
+        let config = stream.config();
+        if config.allow_msg_ttl || config.retention != RetentionPolicy::Limits {
+            Removals::Any
+        } else if config.max_age > 0 {
+            Removals::Oldest
+        } else {
+            Removals::None
+        }
+    }
+
+    /// What a new message may remove. A Go leader's entries do not name the rules.
+    fn of_config(stream: &Stream) -> Removals {
+        let config = stream.config();
+        if config.allow_rollup_hdrs || config.allow_msg_schedules {
+            return Removals::Any;
+        }
+        Removals::of_limits(Limits::of(config)).max(Removals::of_limits(stream.limits_in_force()))
+    }
+
+    /// The configuration may have changed since an entry was written.
+    fn of_entry(op: &StreamOp) -> Removals {
+        match op {
+            StreamOp::Message(message) | StreamOp::Batched(_, message) => match &message.rules {
+                Some(rules) if rules.allows_rollup => Removals::Any,
+                Some(rules) => Removals::of_limits(rules.limits),
+                None => Removals::None,
+            },
+            StreamOp::Purge(purge) => match &purge.request {
+                Some(request) if !request.filter.is_empty() => Removals::Any,
+                _ => Removals::Oldest,
+            },
+            StreamOp::Expiry(_) => Removals::Oldest,
+            StreamOp::Marker(Marker::Limits { limits, .. }) => {
+                Removals::of_limits(*limits).max(Removals::Oldest)
+            }
+            StreamOp::LossNotice => Removals::Any,
+            StreamOp::Delete(_) | StreamOp::Marker(_) | StreamOp::Gap { .. } => Removals::None,
+        }
+    }
+}
+
+/// The question to the peers, within one term.
+struct Inquiry {
+    term: Term,
+    /// The subject of the replies, without the id of the peer.
+    inbox: String,
+    /// The last entry that may have removed an absent message.
+    applied: Index,
+    /// The encoded states of the peers that have replied.
+    states: BTreeMap<PeerId, Bytes>,
+    has_complete_peer: bool,
+    /// When to ask again, and how long to wait after that.
+    due: Time,
+    silence: Time,
+    /// The end of [`MAX_WAIT`].
+    ends: Time,
+}
+
+impl Absences {
+    /// Takes note of an entry that is being applied.
+    pub(super) fn record(&mut self, op: &StreamOp) {
+        self.removals = self.removals.max(Removals::of_entry(op));
+        match op {
+            StreamOp::Delete(delete) => self.runs.remove(delete.sequence),
+            StreamOp::Message(_) | StreamOp::Batched(..) => self.has_messages = true,
+            _ => {}
+        }
+    }
+
+    /// The first sequence from which on an absent message counts as missing, if no peer can tell.
+    fn missing_from(&self, stream: &Stream) -> u64 {
+        let unlogged = Removals::without_entries(stream);
+        if self.was_behind && unlogged == Removals::None {
+            return 0;
+        }
+        let configured =
+            if self.has_messages { Removals::of_config(stream) } else { Removals::None };
+        match self.removals.max(unlogged).max(configured) {
+            Removals::None => 0,
+            Removals::Oldest => stream.state().first_seq.get(),
+            Removals::Any => u64::MAX,
+        }
+    }
+}
+
+/// The messages that `snapshot` has, and that `store` has passed without having or having lost them.
+fn find_absent(store: &mut dyn Store, snapshot: &ReplicatedState) -> StoreResult<Runs> {
+    let own = ReplicatedState::decode(&store.encoded_state(0)?)?;
+    let lost = store.lost_between(0, u64::MAX)?;
+    let present = held(&own).chain(std::iter::once(own.last.get().saturating_add(1)..u64::MAX));
+    Ok(without(without(held(snapshot), present), lost.into_iter().map(single)).collect())
+}
+
+/// The `absent` messages that are in one of the `states`, or not below `missing_from`.
+fn find_missing(absent: &Runs, states: &[ReplicatedState], missing_from: u64) -> Runs {
+    let mut removed: Runs =
+        without(absent.iter(), std::iter::once(missing_from..u64::MAX)).collect();
+    for state in states {
+        removed = without(removed.iter(), held(state)).collect();
+    }
+    without(absent.iter(), removed.iter()).collect()
+}
+
+/// Whether a state lists every sequence without a message. A Go server's may not.
+fn is_exact(state: &ReplicatedState) -> bool {
+    let span = state.last.get().saturating_sub(state.first.previous().get());
+    span.checked_sub(count_deleted(&state.deleted)) == Some(state.messages)
+}
+
+/// The group that a subject with the [`PREFIX`] is for.
+pub(crate) fn group_of(subject: &str) -> Option<GroupId> {
+    subject.strip_prefix(PREFIX)?.split('.').next()?.parse().ok().map(GroupId::new)
+}
+
+impl StreamReplica {
+    /// Whether the replica has yet to find out why its store lacks some messages.
+    pub(crate) fn has_absences(&self) -> bool {
+        self.progress.absences.is_some()
+    }
+
+    /// The first absent message from `sequence` on.
+    pub(in crate::shard::replica) fn next_absent(&self, sequence: u64) -> Option<u64> {
+        self.progress.absences.as_ref()?.runs.next_from(sequence)
+    }
+
+    /// Leaves the lost messages after the store's end to replay or a catch-up. Those append, so a
+    /// repair would find the messages present and wait for them forever.
+    pub(super) fn forget_lost_tail(&self, cx: &mut ClusterContext<'_>) {
+        if let Some(stream) = cx.engine.replica(self.stream)
+            && let Some((_, last_lost)) = stream.lost()
+            && last_lost > stream.last_sequence()
+        {
+            let next = stream.last_sequence().next();
+            stream.store().forget_lost(next, last_lost);
+        }
+    }
+
+    /// Has the store compared with a snapshot that has come. A Go leader's snapshot that `is_entry`
+    /// of the log may be older than the entries before that entry.
+    pub(super) fn expect_messages(
+        &mut self,
+        snapshot: &ReplicatedState,
+        is_entry: bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(stream) = cx.engine.stream(self.stream) else { return };
+        // A leader applies only its own state.
+        if stream.config().storage != StorageType::File
+            || snapshot.last < stream.position()
+            || (is_entry && self.leads())
+        {
+            return;
+        }
+
+        // A damaged log may have lost the entry that has removed a message.
+        let is_reliable = !is_entry
+            && is_exact(snapshot)
+            && !self.loss.is_pending()
+            && !cx.groups.raft(self.id).is_some_and(Raft::damaged);
+        let removals = if is_reliable { Removals::None } else { Removals::Any };
+        self.drop_absences(cx);
+        self.progress.absences = Some(Absences {
+            runs: Runs::default(),
+            removals,
+            has_messages: false,
+            was_behind: false,
+            step: Step::Due,
+        });
+    }
+
+    /// Compares the store with the snapshot that waits. Returns whether that is still under way.
+    pub(super) fn compare_with_snapshot(&mut self, cx: &mut ClusterContext<'_>) -> bool {
+        let Some(snapshot) = &self.progress.snapshot else { return false };
+        let Some(stream) = cx.engine.stream(self.stream) else { return false };
+        let last = stream.last_sequence();
+        // Only entries that all logs have lost can have removed what that state has.
+        let is_final = self.loss.close_with(snapshot, stream) && last <= snapshot.last;
+        let Some(absences) = &mut self.progress.absences else { return false };
+
+        match &absences.step {
+            Step::Due => {
+                let own = stream.state();
+                let has_no_gap = own.first_seq <= snapshot.first
+                    && own.messages == last.get().saturating_sub(own.first_seq.previous().get());
+                if has_no_gap || last.is_zero() || last < snapshot.first || snapshot.messages == 0 {
+                    self.progress.absences = None;
+                    return false;
+                }
+
+                absences.was_behind = last < snapshot.last;
+                let found = Arc::new(OnceLock::new());
+                let (result, snapshot) = (found.clone(), snapshot.clone());
+                let compare = move |store: &mut dyn Store| {
+                    if is_final {
+                        store.mark_missing(&snapshot);
+                    }
+                    result.get_or_init(|| find_absent(store, &snapshot));
+                    None
+                };
+                if cx.with_stream(self.stream, |it, cx| it.spawn_job(compare, cx)) == Some(true) {
+                    absences.step = Step::Comparing(found);
+                }
+                true
+            }
+            Step::Comparing(found) => match found.get().cloned() {
+                None => true,
+                Some(Ok(runs)) if runs.is_empty() => {
+                    self.progress.absences = None;
+                    false
+                }
+                Some(Ok(runs)) => {
+                    absences.runs = runs;
+                    absences.step = Step::Replaying;
+                    false
+                }
+                Some(Err(error)) => {
+                    absences.step = Step::Due;
+                    self.store_failed(&error, cx);
+                    true
+                }
+            },
+            _ => false,
+        }
+    }
+
+    /// Forgets the absent messages.
+    pub(super) fn drop_absences(&mut self, cx: &mut ClusterContext<'_>) {
+        self.set_step(Step::Replaying, cx);
+        self.progress.absences = None;
+    }
+
+    fn set_step(&mut self, step: Step, cx: &mut ClusterContext<'_>) {
+        if let Some(absences) = &mut self.progress.absences
+            && let Step::Asking(Inquiry { inbox, .. }) = std::mem::replace(&mut absences.step, step)
+        {
+            cx.out.unsubscribe(&cx.settings.system_account, &format!("{inbox}.*"), Target::Cluster);
+        }
+    }
+
+    /// Takes the next step towards knowing which absent messages are missing.
+    pub(super) fn resolve_absences(&mut self, cx: &mut ClusterContext<'_>) {
+        // After a loss notice, the leader's state decides.
+        if !self.has_absences() || self.loss.is_open() || !self.can_apply(cx.engine) {
+            return;
+        }
+        let Some(raft) = cx.groups.raft(self.id) else { return };
+        let (term, applied) = (raft.hard_state().term, raft.progress().1);
+        let has_replayed = self.is_up_to_date(cx) && raft.is_of_current_term(applied);
+        let has_lost = cx.engine.stream(self.stream).is_some_and(|it| it.lost().is_some());
+        let Some(absences) = &mut self.progress.absences else { return };
+
+        match &absences.step {
+            Step::Due | Step::Comparing(_) => {}
+            Step::Marking(rest) => {
+                let Some(rest) = rest.get().cloned() else { return };
+                absences.runs = rest;
+                absences.step = Step::Missing;
+                self.repair_if_damaged(cx);
+                if self.next_absent(0).is_none() {
+                    self.end_absences(cx);
+                }
+            }
+            _ if absences.runs.is_empty() => self.end_absences(cx),
+            Step::Missing if has_lost => {}
+            Step::Missing => self.mark_missing(Vec::new(), 0, cx),
+            Step::Replaying | Step::Asking(_) if !has_replayed => {}
+            Step::Asking(inquiry) if inquiry.term == term => self.inquire(cx),
+            Step::Replaying | Step::Asking(_) => {
+                let mut inbox = format!("{PREFIX}{}.", self.id.get());
+                cx.random.append_name(8, &mut inbox);
+                let (system, replies) = (&cx.settings.system_account, format!("{inbox}.*"));
+                cx.out.subscribe(system, self.id.client(), &replies, None, Target::Cluster);
+                let inquiry = Inquiry {
+                    term,
+                    inbox,
+                    applied,
+                    states: BTreeMap::new(),
+                    has_complete_peer: false,
+                    due: cx.time,
+                    silence: SILENCE.0,
+                    ends: cx.time + MAX_WAIT,
+                };
+                self.set_step(Step::Asking(inquiry), cx);
+                self.inquire(cx);
+            }
+        }
+    }
+
+    /// Lets the replica go on with what has waited for its absences.
+    fn end_absences(&mut self, cx: &mut ClusterContext<'_>) {
+        self.drop_absences(cx);
+        self.recover_from_loss(cx);
+        // A repair has made the leader step down.
+        let leads = cx.groups.raft(self.id).is_some_and(|raft| raft.state() == State::Leader);
+        if let Some(term) = self.leads
+            && leads
+            && cx.engine.stream(self.stream).is_some_and(|it| !it.leads())
+        {
+            self.start_leading(term, cx);
+        }
+        self.update_status(cx);
+    }
+
+    /// Asks the peers that have not replied, or acts on the replies.
+    fn inquire(&mut self, cx: &mut ClusterContext<'_>) {
+        // A Go server has no such request.
+        let leader = self.leader.filter(|leader| *leader != cx.own && !cx.nodes.is_go(*leader));
+        let mut peers = match leader {
+            Some(leader) => vec![leader],
+            None => {
+                let Some(mut peers) = self.other_peers(cx) else { return };
+                peers
+                    .retain(|it| cx.nodes.get(*it).is_none_or(|it| it.is_reachable && !it.is_go()));
+                peers.sort_unstable();
+                peers.dedup();
+                peers
+            }
+        };
+        let Some(stream) = cx.engine.stream(self.stream) else { return };
+        let Some(absences) = &mut self.progress.absences else { return };
+        let (missing_from, last) = (absences.missing_from(stream), absences.runs.last());
+        let Step::Asking(inquiry) = &mut absences.step else { return };
+
+        // A leader either becomes complete or steps down.
+        if leader.is_some() {
+            inquiry.states.retain(|_, _| inquiry.has_complete_peer);
+            inquiry.ends = cx.time + MAX_WAIT;
+        }
+        // After a start, a peer that is down looks like a peer whose statistics have yet to come.
+        let has_replies = !inquiry.states.is_empty();
+        peers.retain(|peer| !inquiry.states.contains_key(peer));
+        let awaits_reply = peers.iter().any(|peer| !has_replies || cx.has_extensions(*peer));
+        if inquiry.has_complete_peer || !awaits_reply || inquiry.ends <= cx.time {
+            let missing_from = if inquiry.has_complete_peer { u64::MAX } else { missing_from };
+            let states = inquiry.states.values().cloned().collect();
+            return self.mark_missing(states, missing_from, cx);
+        }
+        if cx.time < inquiry.due {
+            return;
+        }
+
+        inquiry.due = cx.time + inquiry.silence;
+        inquiry.silence = SILENCE.1.min(2 * inquiry.silence);
+        let request = SyncRequest {
+            peer: cx.own.to_string(),
+            last_seq: last.unwrap_or(0),
+            min_applied: inquiry.applied.0,
+            group: self.group.clone(),
+            state_only: true,
+            ..SyncRequest::default()
+        };
+        // Serializing a plain struct cannot fail.
+        let json = serde_json::to_vec(&request).unwrap_or_default();
+        for peer in peers {
+            let (subject, reply) = (repair::subject(peer), format!("{}.{peer}", inquiry.inbox));
+            let request = Outgoing::request(&subject, &reply, &json);
+            cx.out.send(&cx.settings.system_account, self.id.client(), request);
+        }
+    }
+
+    /// Starts a job that hands the missing messages to the repair; see [`find_missing`].
+    fn mark_missing(&mut self, states: Vec<Bytes>, missing_from: u64, cx: &mut ClusterContext<'_>) {
+        let Some(absent) = self.progress.absences.as_ref().map(|it| it.runs.clone()) else {
+            return;
+        };
+        let rest = Arc::new(OnceLock::new());
+        let result = rest.clone();
+        let mark = move |store: &mut dyn Store| {
+            let states = states.iter().filter(|state| !state.is_empty());
+            let states: StoreResult<Vec<_>> =
+                states.map(|it| ReplicatedState::decode(it)).collect();
+            let mut missing = match states {
+                Ok(states) => find_missing(&absent, &states, missing_from),
+                // The repair asks for each message.
+                Err(_) => absent,
+            };
+            if let Some(lowest) = missing.take_lowest(MAX_MARKED) {
+                store.mark_missing(&lowest);
+            }
+            result.get_or_init(|| missing);
+            None
+        };
+        if cx.with_stream(self.stream, |it, cx| it.spawn_job(mark, cx)) == Some(true) {
+            self.set_step(Step::Marking(rest), cx);
+            cx.work.stalled.insert(self.id);
+        }
+    }
+
+    /// Takes a peer's reply on a subject with the [`PREFIX`].
+    pub(in crate::shard::replica) fn state_received(
+        &mut self,
+        subject: &str,
+        reply: &Bytes,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(Absences { step: Step::Asking(inquiry), .. }) = &mut self.progress.absences else {
+            return;
+        };
+        let peer = subject.strip_prefix(&inquiry.inbox).and_then(|rest| rest.strip_prefix('.'));
+        let Some(peer) = peer.and_then(peer_of) else { return };
+
+        match reply.first() {
+            Some(&kind @ (INCOMPLETE | COMPLETE)) => {
+                inquiry.states.insert(peer, reply.slice(1..));
+                inquiry.has_complete_peer |= kind == COMPLETE;
+                self.resolve_absences(cx);
+            }
+            _ => (inquiry.due, inquiry.silence) = (cx.time + RETRY_INTERVAL, SILENCE.0),
+        }
+    }
+
+    /// Tells a peer which messages this replica holds.
+    pub(in crate::shard::replica) fn send_state(
+        &self,
+        request: &SyncRequest,
+        inbox: &[u8],
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let applied = cx.groups.raft(self.id).map_or(0, |raft| raft.progress().1.0);
+        let is_stuck = self.failure.is_some() || self.is_catching_up();
+        let can_tell = applied >= request.min_applied && cx.engine.can_apply(self.stream);
+        let Some(stream) = cx.engine.replica(self.stream) else { return };
+        let is_complete = !is_stuck
+            && !self.has_absences()
+            && !self.loss.is_open()
+            && stream.lost().is_none()
+            && stream.last_sequence() >= StreamSequence::new(request.last_seq);
+
+        // A follower waits for its leader, whereas a leader may be what its followers wait for.
+        let reply = if can_tell && (is_complete || !self.leads()) {
+            match stream.committed_state(false) {
+                Ok(state) => [&[if is_complete { COMPLETE } else { INCOMPLETE }], &*state].concat(),
+                Err(_) => vec![INCOMPLETE],
+            }
+        } else if is_stuck && applied < request.min_applied {
+            vec![INCOMPLETE]
+        } else {
+            vec![NOT_YET]
+        };
+        cx.out.send(&cx.settings.system_account, ClientId::API, Outgoing::to_peer(inbox, &reply));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::Settings;
+    use crate::shard::tests::lost_peers::{reports, stored_on};
+    use crate::shard::tests::repair::counts;
+    use crate::shard::tests::script::{error_code, merged};
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
+    use jetstream::disk::{Disk, OpenMode};
+    use jetstream::problem::Kind;
+    use serde_json::{Value, json};
+    use std::path::Path;
+
+    const BLOCKS: &str = "/js/A/streams/S/msgs";
+    const DAMAGED: &str = "is damaged on this server";
+
+    fn bucket() -> Value {
+        json!({ "max_msgs_per_subject": 1 })
+    }
+
+    fn put(cluster: &mut TestCluster, keys: impl Iterator<Item = usize>) {
+        let (subjects, body): (Vec<_>, _) =
+            (keys.map(|key| format!("s.{key}")).collect(), "x".repeat(1_000));
+        let messages: Vec<_> = subjects.iter().map(|it| (it.as_str(), "", body.as_str())).collect();
+        assert_eq!(cluster.send_all(&messages).len(), messages.len(), "{}", cluster.log());
+    }
+
+    /// Adds a stream with 90 keys in three blocks. Only the last ten puts are in the log, and those
+    /// repeat keys of the first block.
+    fn fill(cluster: &mut TestCluster, config: Value) {
+        cluster.add_stream(merged(json!({ "max_bytes": 120_000 }), config));
+        put(cluster, 0..90);
+        cluster.discard_log(Some("S"));
+        put(cluster, 5..15);
+    }
+
+    fn filled(config: Value) -> TestCluster {
+        let mut cluster = TestCluster::new(3);
+        fill(&mut cluster, config);
+        cluster
+    }
+
+    fn kill(cluster: &mut TestCluster, server: usize) {
+        cluster.synced_disk(server);
+        cluster.kill(server, false);
+    }
+
+    /// Takes a block from a server that is down, and the index that would show the loss.
+    fn lose_block(cluster: &TestCluster, server: usize, number: usize, keeps_file: bool) {
+        let (disk, block) = (cluster.disk(server), format!("{BLOCKS}/{number}.blk"));
+        disk.remove_file(Path::new(&block)).expect("a block");
+        if keeps_file {
+            disk.open(Path::new(&block), OpenMode::Create).expect("an empty file");
+        }
+        for name in ["index.db".to_owned(), format!("{number}.summary.fss")] {
+            disk.remove_file(&Path::new(BLOCKS).join(name)).ok();
+        }
+    }
+
+    /// The follower was healthy without the messages, and as the leader it took them from the others.
+    #[test]
+    fn a_follower_fetches_a_block_that_has_vanished() {
+        for (config, messages) in [(json!({}), 100), (bucket(), 90)] {
+            for (block, keeps_file) in [(1, false), (2, false), (2, true)] {
+                let mut cluster = filled(config.clone());
+                let follower = cluster.follower("S");
+                kill(&mut cluster, follower);
+                lose_block(&cluster, follower, block, keeps_file);
+                cluster.start(follower);
+                cluster.converge();
+                assert_eq!(cluster.content("S").len(), messages, "{config}, block {block}");
+                assert!(counts(&mut cluster)[follower].0 >= 20, "{}", cluster.log());
+            }
+        }
+    }
+
+    #[test]
+    fn no_leader_passes_a_vanished_block_on() {
+        for damaged in 0..2 {
+            let mut cluster = filled(bucket());
+            (0..3).for_each(|server| kill(&mut cluster, server));
+            lose_block(&cluster, damaged, 2, false);
+            cluster.wipe(2);
+            (0..3).for_each(|server| cluster.start(server));
+            cluster.converge();
+            assert_eq!(cluster.content("S").len(), 90, "{}", cluster.log());
+        }
+    }
+
+    #[test]
+    fn a_block_that_has_vanished_everywhere_is_reported() {
+        for is_idle_bucket in [false, true] {
+            let mut cluster = filled(if is_idle_bucket { bucket() } else { json!({}) });
+            if is_idle_bucket {
+                cluster.compact_logs();
+            }
+            for server in 0..3 {
+                kill(&mut cluster, server);
+                lose_block(&cluster, server, 2, false);
+            }
+            (0..3).for_each(|server| cluster.start(server));
+            cluster.converge();
+            assert!(reports(&mut cluster, Kind::MessagesLost), "{}", cluster.log());
+            assert_eq!(cluster.send("s.a", "", "next")["seq"], 101);
+            assert!(cluster.content("S").len() < 80);
+        }
+    }
+
+    #[test]
+    fn a_leader_makes_no_backup_before_it_knows_what_it_lacks() {
+        let mut cluster = filled(json!({}));
+        for server in 0..3 {
+            kill(&mut cluster, server);
+            lose_block(&cluster, server, 2, false);
+        }
+        cluster.mute(&[super::PREFIX]);
+        (0..3).for_each(|server| cluster.start(server));
+        let leader = cluster.leading("S");
+        let request = json!({ "deliver_subject": "backup", "no_consumers": true }).to_string();
+        let reply = cluster.ask(leader, "$JS.API.STREAM.SNAPSHOT.S", &request).expect("a reply");
+        assert_eq!(error_code(&reply), 10008, "{reply}");
+    }
+
+    #[test]
+    fn a_follower_of_go_servers_fetches_a_block_that_has_vanished() {
+        let profile = |n: usize| Profile { is_like_go: n > 0, ..Profile::default() };
+        let mut cluster = TestCluster::of((0..3).map(profile).collect(), Settings::default(), 0);
+        fill(&mut cluster, json!({}));
+        kill(&mut cluster, 0);
+        lose_block(&cluster, 0, 2, false);
+        cluster.leader_of("S");
+        cluster.start(0);
+        cluster.converge();
+        assert_eq!(cluster.content("S").len(), 100);
+    }
+
+    #[test]
+    fn replaced_keys_are_no_damage_after_a_crash_of_all_servers() {
+        let mut cluster = filled(bucket());
+        (0..3).for_each(|server| kill(&mut cluster, server));
+        (0..2).for_each(|server| cluster.start(server));
+        cluster.leader_of("S");
+        put(&mut cluster, 0..1);
+        cluster.start(2);
+        cluster.converge();
+        assert_eq!(cluster.content("S").len(), 90);
+        assert!(!cluster.log().contains(DAMAGED), "{}", cluster.log());
+    }
+
+    /// The replica took the keys that its leader had replaced meanwhile for damage.
+    #[test]
+    fn a_restart_during_the_rebuild_of_a_busy_bucket_is_no_damage() {
+        let settings = Settings { max_catch_up_rate: 10_000, ..Settings::default() };
+        let mut cluster = TestCluster::with(3, settings, 0);
+        fill(&mut cluster, bucket());
+        let follower = cluster.follower("S");
+        cluster.stop(follower);
+        cluster.wipe(follower);
+        cluster.start(follower);
+        cluster.wait_until("a gap", |cluster| stored_on(cluster, follower) > 20);
+        assert!(stored_on(&cluster, follower) < 80);
+
+        cluster.stop(follower);
+        cluster.start(follower);
+        cluster.converge();
+        assert_eq!(cluster.content("S").len(), 90);
+        assert!(!cluster.log().contains(DAMAGED), "{}", cluster.log());
+    }
+}
