@@ -324,6 +324,12 @@ impl Nodes {
         found.map(|(peer, _)| peer).collect()
     }
 
+    /// The servers whose running processes are known to speak our protocol.
+    pub(crate) fn our_servers(&self) -> BTreeSet<PeerId> {
+        let found = self.iter().filter(|(_, node)| node.is_ours() && node.is_reachable);
+        found.map(|(peer, _)| peer).collect()
+    }
+
     /// The servers that are [refused](Node::is_refused) and still run. A later process of the same
     /// name may speak before its statistics arrive.
     pub(crate) fn refused_servers(&self) -> BTreeSet<PeerId> {

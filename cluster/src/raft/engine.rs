@@ -543,6 +543,7 @@ impl Raft {
             ExtensionKind::Quiesce => self.on_quiesce(message, reply, shard, now, effects),
             ExtensionKind::Quiesced => self.on_quiesced(message, shard, now),
             ExtensionKind::TransferDeclined => self.on_declined_transfer(message, now),
+            ExtensionKind::Received => {}
             ExtensionKind::Wake => {
                 self.on_wake(now, effects);
                 self.on_offer(message, now, effects);

@@ -65,6 +65,10 @@ struct CatchUp {
     received: usize,
     /// When the catch-up last made progress.
     progress: Time,
+    /// See [`Raft::record_transfers`].
+    others_progress: Time,
+    /// The leader is known to send all entries for one request.
+    is_continuous: bool,
 }
 
 impl Follower {
@@ -144,13 +148,25 @@ impl CatchUp {
     /// When the catch-up counts as stalled. A Go leader stops after one window and waits for a new
     /// request.
     fn stalled_at(&self, parameters: &Parameters) -> Time {
-        let window_over = self.received > parameters.catch_up_window;
-        self.progress
-            + if window_over { parameters.reorder_wait } else { parameters.catch_up_stall }
+        if self.received > parameters.catch_up_window && !self.is_continuous {
+            return self.progress + parameters.reorder_wait;
+        }
+        // A new request would discard the entries that are on their way.
+        let waited_until = self.others_progress.min(self.progress + parameters.catch_up_turn);
+        self.progress.max(waited_until) + parameters.catch_up_stall
     }
 }
 
 impl Raft {
+    /// Tells a member that catches up when bytes of any transfer to its server last arrived, and
+    /// whether its leader sends all entries for one request.
+    pub fn record_transfers(&mut self, received_at: Time, is_continuous: bool) {
+        if let Role::Follower(Follower { catch_up: Some(catch_up), .. }) = &mut self.role {
+            catch_up.others_progress = received_at;
+            catch_up.is_continuous = is_continuous;
+        }
+    }
+
     pub(super) fn on_append_entry(
         &mut self,
         record: Arc<Record>,
@@ -484,6 +500,8 @@ impl Raft {
             reached: last.index,
             received: 0,
             progress: now,
+            others_progress: Time::ZERO,
+            is_continuous: false,
         });
         follower.gap = None;
         let response = decline(last, self.id);

@@ -561,6 +561,13 @@ impl Raft {
         effects.reads.push(LogRead { peer, from: sending.next, through: last, max_bytes });
     }
 
+    /// Where the outcome of a read would be sent; `None` if no catch-up waits for that read.
+    pub fn inbox_for(&self, read: &LogRead) -> Option<&Inbox> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let sending = leader.peers.get(&read.peer)?.sending.as_ref()?;
+        (sending.next == read.from).then_some(&sending.inbox)
+    }
+
     pub(super) fn on_read(&mut self, outcome: LogReadOutcome, now: Time, effects: &mut Effects) {
         let LogReadOutcome { read, found } = outcome;
         let Role::Leader(leader) = &mut self.role else { return };

@@ -83,6 +83,9 @@ pub struct Parameters {
     pub reorder_wait: Duration,
     /// How long a catch-up may make no progress.
     pub catch_up_stall: Duration,
+    /// How long a catch-up may wait for its turn while other catch-ups of its server make
+    /// progress. The Go server does not wait.
+    pub catch_up_turn: Duration,
     /// How much the Go server sends for one catch-up request.
     pub catch_up_window: usize,
     /// How much is read at once to be sent to a member that catches up.
@@ -126,6 +129,7 @@ impl Default for Parameters {
             quorum_check: milliseconds(10_000),
             reorder_wait: milliseconds(20),
             catch_up_stall: milliseconds(2000),
+            catch_up_turn: milliseconds(15_000),
             catch_up_window: 2 << 20,
             catch_up_chunk: 256 << 10,
             ahead_bytes: 4 << 20,

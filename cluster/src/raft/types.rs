@@ -113,6 +113,9 @@ pub enum ExtensionKind {
     Wake,
     /// The entry `index` names the sender as the successor, but it is an observer or unfit.
     TransferDeclined,
+    /// The entries of a catch-up have arrived up to `index`, and may not be durable. Only the drivers
+    /// use this, for flow control.
+    Received,
 }
 
 /// What an [`Entry`] holds.

@@ -201,7 +201,7 @@ impl Extension {
     /// [`WireError::WrongLength`] or [`WireError::UnknownExtension`].
     pub fn decode(message: &[u8]) -> Result<Extension, WireError> {
         use ExtensionKind::*;
-        const KINDS: [ExtensionKind; 10] = [
+        const KINDS: [ExtensionKind; 11] = [
             PreVote,
             PreVoteGrant,
             Probe,
@@ -212,6 +212,7 @@ impl Extension {
             Quiesced,
             Wake,
             TransferDeclined,
+            Received,
         ];
         let [byte, rest @ ..] = exactly::<EXTENSION_LEN>(message)?;
         let kind = KINDS.into_iter().find(|kind| *kind as u8 == *byte);

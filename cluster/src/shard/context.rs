@@ -8,6 +8,7 @@ use super::exchange::{Shards, Shared};
 use super::groups::Groups;
 use super::meta::start_time::StartTime;
 use super::meta::state::Meta;
+use super::peer_windows::PeerWindows;
 use super::replica::Worklists;
 use super::{Settings, meta, successors};
 use crate::meta::nodes::{Nodes, peer_id};
@@ -66,6 +67,7 @@ impl Services {
                 &settings.system_account,
                 Random::new(!seed).next(),
                 shared.write_budget.clone(),
+                PeerWindows::new(shared.windows.clone(), now),
             ),
             random: Random::new(seed),
             nodes,

@@ -17,6 +17,7 @@ use super::api::request::Request;
 use super::assets::changes::Origin;
 use super::groups::Groups;
 use super::meta::state::Meta;
+use super::peer_windows::SharedWindows;
 use super::write_budget::WriteBudget;
 use super::{ClusterContext, ClusterState, ServerShard, Settings};
 use crate::meta::Change;
@@ -61,6 +62,7 @@ pub struct Shared {
     /// The free bytes of the disk at the meta shard's last check; the maximum if unknown.
     pub(super) free_disk_bytes: AtomicU64,
     pub(super) write_budget: Arc<WriteBudget>,
+    pub(super) windows: Arc<SharedWindows>,
     pub(super) forwarded: Forwarded,
     /// By shard and peer: how many more of the groups that both servers are in this one leads.
     pub(super) surplus_leaders: Mutex<BTreeMap<usize, BTreeMap<PeerId, i64>>>,
@@ -115,6 +117,7 @@ impl Shared {
             started: total(),
             free_disk_bytes: AtomicU64::new(u64::MAX),
             write_budget: Arc::default(),
+            windows: Arc::default(),
             forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),
         })

@@ -29,6 +29,7 @@ mod exchange;
 mod groups;
 mod meta;
 mod monitor;
+mod peer_windows;
 mod replica;
 mod settings;
 mod successors;

@@ -45,7 +45,7 @@ pub struct Settings {
     /// this server; 0 for 32 MiB. Each replica may have one message in flight, however large.
     pub max_catch_up_bytes: usize,
     /// `max_catchup_rate`: bytes a second that this server sends to all replicas that catch up,
-    /// unless a quorum depends on them; 0 for no limit.
+    /// besides what their streams take meanwhile, unless a quorum depends on them; 0 for no limit.
     pub max_catch_up_rate: usize,
     /// How fast replicas are read to find damage.
     pub scrub: Scrub,

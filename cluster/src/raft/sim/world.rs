@@ -121,6 +121,7 @@ fn parameters() -> Parameters {
         quorum_check: milliseconds(500),
         reorder_wait: milliseconds(2),
         catch_up_stall: milliseconds(100),
+        catch_up_turn: milliseconds(750),
         catch_up_window: 2000,
         catch_up_chunk: 700,
         ahead_bytes: 3000,

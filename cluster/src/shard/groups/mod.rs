@@ -9,6 +9,7 @@
 
 mod failed_logs;
 pub(crate) mod job;
+mod log_senders;
 pub(crate) mod partners;
 pub(crate) mod transport;
 mod unapplied;
@@ -16,16 +17,17 @@ mod work_queue;
 
 use super::is_over_after;
 use super::meta::foreign_cluster::ClusterId;
+use super::peer_windows::PeerWindows;
 use super::write_budget::{Reservation, Ticket, WriteBudget};
 use crate::entries::stream::unpacked_len;
 use crate::meta::nodes::Nodes;
 use crate::raft::storage::{GroupLog, LogJob, LogOptions};
 use crate::raft::types::{
-    Entry, EntryKind, ExtensionKind, Found, Index, LogEvent, LogRead, LogReadOutcome, LogWrite,
-    PeerId, PeerState, Record, Snapshot, Term,
+    Entry, EntryKind, Extension, ExtensionKind, Found, Index, LogEvent, LogRead, LogReadOutcome,
+    LogWrite, PeerId, PeerState, Record, Snapshot, Term,
 };
 use crate::raft::{Config, Effects, Event, Incoming, Input, Notice, Raft, RaftError, Time};
-use crate::raft::{Liveness, Parameters, State};
+use crate::raft::{Liveness, Outgoing, Parameters, State};
 use bytes::Bytes;
 use failed_logs::FailedLogs;
 use jetstream::config::StorageType;
@@ -34,6 +36,7 @@ use jetstream::shard::{GroupId, Host, Level, ParallelFor, Target};
 use jetstream::store::error::StoreError;
 use jetstream::util::time::Timestamp;
 use job::{GroupWork, Opening};
+use log_senders::{ACKNOWLEDGED_BYTES, LogSenders};
 use parking_lot::Mutex;
 use partners::{Partners, Suspicion};
 use smallvec::SmallVec;
@@ -96,6 +99,8 @@ struct Group {
     unwritten_bytes: usize,
     /// Those entries have piled up in a catch-up, so they are written within the [`WriteBudget`].
     refills: bool,
+    /// Bytes of a catch-up whose arrival the leader has not been told of.
+    unacknowledged_bytes: usize,
     /// The budget for the log's running job, or else for its next one.
     reservation: Option<Reservation>,
     /// What it takes to open the log again.
@@ -176,6 +181,7 @@ pub(crate) struct Groups {
     budget: Arc<WriteBudget>,
     /// The groups whose logs wait for the budget, in the order of their grants.
     awaiting_budget: VecDeque<(Ticket, GroupId)>,
+    senders: LogSenders,
     events: VecDeque<(GroupId, GroupEvent)>,
     /// Groups with committed entries that were not handed up.
     ready: BTreeSet<GroupId>,
@@ -186,6 +192,8 @@ pub(crate) struct Groups {
     leaderless: Vec<GroupId>,
     /// The Go servers.
     go_servers: BTreeSet<PeerId>,
+    /// See [`Nodes::our_servers`].
+    our_servers: BTreeSet<PeerId>,
     /// The servers whose messages are ignored.
     refused_servers: BTreeSet<PeerId>,
     cluster_id: Option<ClusterId>,
@@ -201,13 +209,24 @@ fn has_extensions(go_servers: &BTreeSet<PeerId>, config: &Config, members: &Peer
 
 impl Groups {
     /// `shard` must be random.
-    pub(crate) fn new(account: &str, shard: u64, budget: Arc<WriteBudget>) -> Groups {
+    pub(crate) fn new(
+        account: &str,
+        shard: u64,
+        budget: Arc<WriteBudget>,
+        windows: PeerWindows,
+    ) -> Groups {
         Groups {
             account: account.into(),
             partners: Partners::new(shard),
             budget,
+            senders: LogSenders::new(windows),
             ..Groups::default()
         }
+    }
+
+    /// The windows that the catch-ups of logs share with those of stores.
+    pub(crate) fn windows(&self) -> &PeerWindows {
+        self.senders.windows()
     }
 
     /// Has a group opened under an id that nobody else has. [`GroupEvent::Opened`] tells when that
@@ -281,6 +300,7 @@ impl Groups {
             unapplied,
             unwritten_bytes: 0,
             refills: false,
+            unacknowledged_bytes: 0,
             reservation: None,
             origin: Box::new((config, options)),
             reads: false,
@@ -373,6 +393,7 @@ impl Groups {
     /// Follows a change of the known servers. Groups with a Go server use no extensions from now on.
     pub(crate) fn follow_servers(&mut self, nodes: &Nodes) {
         self.refused_servers = nodes.refused_servers();
+        self.our_servers = nodes.our_servers();
         let go_servers = nodes.go_servers();
         if !go_servers.is_subset(&self.go_servers) {
             self.partners.suspect_all();
@@ -639,6 +660,10 @@ impl Groups {
         group.raft.set_extensions(extends);
         let mut effects = Effects::default();
         let was_catching_up = group.raft.is_catching_up();
+        if was_catching_up && let Some(leader) = group.raft.leader() {
+            let received_at = self.senders.windows().received_at();
+            group.raft.record_transfers(received_at, !self.go_servers.contains(&leader));
+        }
         let result = call(&mut group.raft, &mut effects);
         if was_catching_up && group.uses_budget() {
             group.refills |= effects.writes.iter().any(|it| matches!(it, LogWrite::Append(_)));
@@ -712,6 +737,8 @@ impl Groups {
             *shard = self.partners.named(message.id, message.from, now);
         }
 
+        self.follow_catch_up(id, &message, payload.len(), now, out);
+
         let is_entry = match &message {
             Incoming::AppendEntry { record, .. } => !record.entry.entries.is_empty(),
             _ => false,
@@ -728,11 +755,81 @@ impl Groups {
         if is_vote_request && let Some(group) = self.groups.get_mut(&id).filter(has_refused) {
             group.elects_until = now + MAX_ELECTION;
         }
+        self.send_admitted(now, out);
+    }
+
+    /// The flow control of catch-ups, on both sides, for a message of so many `bytes`.
+    fn follow_catch_up(
+        &mut self,
+        id: GroupId,
+        message: &Incoming,
+        bytes: usize,
+        now: Time,
+        out: &mut dyn Host,
+    ) {
+        match message {
+            Incoming::AppendEntryResponse { response, reply: Some(inbox) }
+                if inbox.0.starts_with(transport::CATCH_UP_PREFIX) =>
+            {
+                self.senders.restart(id, response.peer);
+            }
+            // A member that has lost its votes declines instead of confirming.
+            Incoming::AppendEntryResponse { response, .. } => {
+                self.senders.acknowledge((id, response.peer), response.position.index, true, now);
+            }
+            Incoming::Extension { message, .. } if message.kind == ExtensionKind::Received => {
+                self.senders.acknowledge((id, message.from), message.index, false, now);
+            }
+            Incoming::AppendEntry { record, reply: Some(to), by: Some(_) } => {
+                let Some(group) = self.groups.get_mut(&id) else { return };
+                let Some(leader) = group.raft.leader() else { return };
+                self.senders.windows().record_received(now);
+                group.unacknowledged_bytes += bytes;
+                // The engine confirms no snapshot before the next heartbeat.
+                let is_snapshot =
+                    record.entry.entries.first().is_some_and(|it| it.kind == EntryKind::Snapshot);
+                if (group.unacknowledged_bytes < ACKNOWLEDGED_BYTES && !is_snapshot)
+                    || !self.our_servers.contains(&leader)
+                {
+                    return;
+                }
+
+                group.unacknowledged_bytes = 0;
+                let message = Extension {
+                    kind: ExtensionKind::Received,
+                    from: group.origin.0.id,
+                    term: group.raft.hard_state().term,
+                    id: 0,
+                    index: record.entry.position().index,
+                };
+                let reply = group.raft.vote_inbox().clone();
+                let message = Outgoing::Extension { to: Some(to.clone()), message, reply };
+                self.work.push_record(id, group.transport.send(message, now, out));
+            }
+            _ => {}
+        }
+    }
+
+    /// Sends the entries for which their members' windows have room.
+    fn send_admitted(&mut self, now: Time, out: &mut dyn Host) {
+        while let Some((id, term, outcome)) = self.senders.take_admitted(now) {
+            let Some(Group { raft, transport, .. }) = self.groups.get(&id) else { continue };
+            let Some(inbox) = raft.inbox_for(&outcome.read) else { continue };
+            if raft.hard_state().term != term {
+                continue;
+            }
+            // The member has ended its catch-up, or is gone. These bytes reach no link.
+            if out.has_interest(transport.account(), &inbox.0) {
+                self.senders.record_sent(id, &outcome, now);
+            }
+            self.step(id, Input::Log(LogEvent::Read(outcome)), now, out);
+        }
     }
 
     /// When [`Groups::tick`] has something to do.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.due.first().map(|(at, _)| *at).into_iter().chain(self.partners.deadline()).min()
+        let due = self.due.first().map(|(at, _)| *at);
+        [due, self.partners.deadline(), self.senders.deadline()].into_iter().flatten().min()
     }
 
     /// When a log wants to be written to without having been asked.
@@ -749,6 +846,8 @@ impl Groups {
         out: &mut dyn Host,
     ) {
         self.partners.tick(&self.account, parameters, now, out);
+        self.senders.stop_silent(now);
+        self.send_admitted(now, out);
 
         let mut served = 0;
         while let Some((at, id)) = self.due.first().copied()
@@ -928,7 +1027,14 @@ impl Groups {
                 return group.log.read(LogRead { through, ..outcome.read });
             }
         }
-        self.step(id, Input::Log(LogEvent::Read(outcome)), now, out);
+
+        // No stream may delay the meta group.
+        if !group.origin.0.managed || self.go_servers.contains(&outcome.read.peer) {
+            self.step(id, Input::Log(LogEvent::Read(outcome)), now, out);
+        } else if group.raft.inbox_for(&outcome.read).is_some() {
+            self.senders.hold(id, group.raft.hard_state().term, outcome);
+            self.send_admitted(now, out);
+        }
     }
 
     /// Takes the committed entries that were read from the log because they had left memory.
@@ -1182,7 +1288,7 @@ mod tests {
     fn a_change_of_peers_reaches_a_group_whose_log_is_not_open() {
         let id = GroupId::new(1);
         let peers = [PeerId([1; 8]), PeerId([2; 8])];
-        let mut groups = Groups::new("$SYS", 1, Default::default());
+        let mut groups = Groups::new("$SYS", 1, Default::default(), Default::default());
         let opening = Opening::new(id, log_options("g"), Timestamp::ZERO);
         groups.open(id, Config::new(peers[0], 1, 1), opening);
 

@@ -30,6 +30,8 @@ const MEMBER_KINDS: [&str; 2] = ["V", "AE"];
 const LEADER_KINDS: [&str; 2] = ["P", "RP"];
 /// How the inboxes begin on which a member gets votes and confirmations.
 const RESPONSE_PREFIX: &[u8] = b"$NRG.R.";
+/// How the inboxes begin on which a member gets the entries of a catch-up.
+pub(super) const CATCH_UP_PREFIX: &[u8] = b"$NRG.CR.";
 
 /// Sends and decodes the NATS messages of one RAFT group.
 pub(super) struct Transport {
@@ -270,7 +272,7 @@ impl Transport {
             Incoming::VoteRequest { request: VoteRequest::decode(payload)?, reply }
         } else if *to == raft.vote_inbox().0 {
             Incoming::VoteResponse(VoteResponse::decode(payload)?)
-        } else if to.starts_with(b"$NRG.CR.") {
+        } else if to.starts_with(CATCH_UP_PREFIX) {
             let record = Arc::new(Record::decode(payload.clone())?);
             let by = Some(Inbox(to.clone()));
             Incoming::AppendEntry { record, reply, by }

@@ -3,7 +3,9 @@
 //!
 //! Invariant: each peer has at most one sender for a group, and the bytes in flight to it exceed
 //! its window by one message at most. Each sender keeps to an equal share of `max_catchup_rate`,
-//! unless readers or a quorum wait for it.
+//! unless readers or a quorum wait for it. What the stream takes meanwhile comes on top of that
+//! share, so that a replica always gains on its leader. All senders to one peer also share that
+//! peer's [window](crate::shard::peer_windows).
 
 use super::streams::catchup::{
     COMMIT_INDEX, MAX_BYTES_PER_TURN, MAX_REPAIR_BYTES_PER_TURN, OVERHEAD, REMOVED_IDS,
@@ -11,10 +13,13 @@ use super::streams::catchup::{
 };
 use super::streams::{StreamReplica, StreamReplicas, repair};
 use crate::entries::stream::StreamOp;
+use crate::meta::group::peer_of;
 use crate::meta::planner;
 use crate::raft::Time;
+use crate::raft::types::PeerId;
 use crate::shard::context::Services;
 use crate::shard::exchange::Shared;
+use crate::shard::peer_windows::{Offset, POLL_INTERVAL, Place};
 use crate::shard::{ClusterContext, Settings, is_over_after};
 use bytes::Bytes;
 use jetstream::headers;
@@ -34,6 +39,8 @@ const SILENT_FOR: Time = Time::from_secs(30);
 /// Bytes that may be in flight to one replica, and the default limit for all replicas together.
 const WINDOW_BYTES: usize = 8 << 20;
 const ALL_WINDOWS_BYTES: usize = 32 << 20;
+/// The bytes of its peer's window that are kept for a sender that waits.
+const RESERVED_BYTES: usize = 16 << 10;
 /// The most catch-ups that one shard serves at a time.
 const MAX_SERVED: usize = 128;
 /// How far a sender may run ahead of its rate in a turn, or make up for being woken late.
@@ -46,7 +53,7 @@ const ABSENT_AFTER: Time = Time::from_secs(3);
 /// The catch-up of a replica on another server.
 struct CatchupSender {
     group: GroupId,
-    peer: String,
+    peer: PeerId,
     inbox: Bytes,
     next: StreamSequence,
     last: StreamSequence,
@@ -62,7 +69,13 @@ struct CatchupSender {
     /// Readers wait for the messages.
     is_urgent: bool,
     in_flight: usize,
+    /// The sender's place while the sender waits for its peer's window.
+    place: Option<Place>,
+    /// The end of the last message in that window.
+    sent_through: Offset,
     last_seen: Time,
+    /// The replica's [applied bytes](StreamReplica::applied_bytes) that the sender has made up for.
+    matched_bytes: u64,
     /// Until when it has used up its share of the rate.
     spent_until: Time,
     /// It sends nothing before `spent_until`.
@@ -93,6 +106,8 @@ fn encode(op: &StreamOp) -> Result<(Bytes, usize), StoreError> {
 #[derive(Default)]
 pub(crate) struct CatchupSenders {
     senders: BTreeMap<String, CatchupSender>,
+    /// When the senders that wait for a window ask again, unless an acknowledgement comes first.
+    poll_at: Option<Time>,
 }
 
 impl CatchupSenders {
@@ -144,8 +159,12 @@ impl CatchupSenders {
             return;
         };
 
-        let is_earlier =
-            |served: &CatchupSender| served.group == group && served.peer == request.peer;
+        // Requests without a valid id share a window.
+        let peer = peer_of(&request.peer).unwrap_or(PeerId([0; 8]));
+        let is_earlier = |served: &CatchupSender| served.group == group && served.peer == peer;
+        // A request that is repeated in a long queue must not lose its turn.
+        let earlier = self.senders.values_mut().find(|served| is_earlier(served));
+        let place = earlier.and_then(|served| served.place.take());
         self.stop(is_earlier, cx);
         if self.senders.len() >= MAX_SERVED {
             return;
@@ -157,7 +176,7 @@ impl CatchupSenders {
         cx.out.subscribe(system, group.client(), &format!("{acks}.*"), None, Target::Cluster);
         let served = CatchupSender {
             group,
-            peer: request.peer,
+            peer,
             inbox: message.reply.clone(),
             next: StreamSequence::new(request.first_seq.max(1)),
             last,
@@ -168,7 +187,10 @@ impl CatchupSenders {
             is_repair,
             is_urgent: is_direct || request.urgent,
             in_flight: 0,
+            place,
+            sent_through: 0,
             last_seen: cx.time,
+            matched_bytes: replica.applied_bytes(),
             spent_until: cx.time,
             is_paused: false,
         };
@@ -183,10 +205,18 @@ impl CatchupSenders {
         message: &Incoming,
         cx: &mut ClusterContext<'_>,
     ) {
-        let Some((acks, size)) = subject.rsplit_once('.') else { return };
+        let Some((acks, sizes)) = subject.rsplit_once('.') else { return };
+        let mut sizes = sizes.split('-').map(str::parse::<u64>);
+        let (Some(Ok(size)), Some(Ok(on_link)), Some(Ok(offset))) =
+            (sizes.next(), sizes.next(), sizes.next())
+        else {
+            return;
+        };
         let Some(served) = self.senders.get_mut(acks) else { return };
         served.last_seen = cx.time;
-        served.in_flight = served.in_flight.saturating_sub(size.parse().unwrap_or(0));
+        served.in_flight = served.in_flight.saturating_sub(size as usize);
+        cx.groups.windows().acknowledge(served.peer, offset, on_link as usize, cx.time);
+        self.poll_at = None;
         if !message.payload.is_empty() {
             // The replica reports an error.
             let inbox = served.inbox.clone();
@@ -195,7 +225,7 @@ impl CatchupSenders {
     }
 
     /// How many sequences a replica on another server still has to fetch from this one.
-    pub(super) fn lag(&self, group: GroupId, peer: &str) -> Option<u64> {
+    pub(super) fn lag(&self, group: GroupId, peer: PeerId) -> Option<u64> {
         let mut served = self.senders.values();
         let served = served.find(|served| served.group == group && served.peer == peer)?;
         Some(served.last.next().get().saturating_sub(served.next.get()).max(1))
@@ -206,6 +236,7 @@ impl CatchupSenders {
         self.senders.retain(|acks, served| {
             if is_over(served) {
                 cx.out.unsubscribe(system, &format!("{acks}.*"), Target::Cluster);
+                cx.groups.windows().abandon(served.peer, served.sent_through);
             }
             !is_over(served)
         });
@@ -214,10 +245,12 @@ impl CatchupSenders {
 
     /// When the first pause ends.
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.senders.values().filter(|it| it.is_paused).map(|it| it.spent_until).min()
+        let pauses = self.senders.values().filter(|it| it.is_paused).map(|it| it.spent_until);
+        pauses.chain(self.poll_at).min()
     }
 
     pub(super) fn end_pauses(&mut self, now: Time) {
+        self.poll_at.take_if(|at| *at <= now);
         for served in self.senders.values_mut().filter(|it| it.spent_until <= now) {
             served.is_paused = false;
         }
@@ -237,6 +270,7 @@ impl CatchupSenders {
         self.senders.values().any(|served| {
             let replica = streams.get(&served.group);
             served.is_ready(window)
+                && (served.place.is_none() || self.poll_at.is_none())
                 && replica.is_some_and(|replica| {
                     served.may_use(replica) && engine.can_apply(replica.stream())
                 })
@@ -255,18 +289,35 @@ impl CatchupSenders {
 
         let mut failed = Vec::new();
         let ready = self.senders.iter_mut().filter(|(_, it)| it.is_ready(window));
-        for ((acks, served), rate) in ready.zip(&rates) {
+        let mut ready: Vec<_> = ready.zip(&rates).collect();
+        ready.sort_by_key(|((_, served), _)| served.place.as_ref().map_or(u64::MAX, Place::ticket));
+        for ((acks, served), rate) in ready {
             let replica = streams.get(&served.group).filter(|replica| served.may_use(replica));
             let Some(replica) = replica.filter(|replica| cx.engine.can_apply(replica.stream()))
             else {
+                served.place = None;
                 continue;
             };
+
+            let windows = cx.groups.windows().clone();
+            let place = served.place.take();
+            let place = place.unwrap_or_else(|| windows.enqueue(served.peer, RESERVED_BYTES));
+            let mut room = windows.room(&place, cx.time);
+            if room == 0 {
+                served.place = Some(place);
+                if served.in_flight == 0 {
+                    served.last_seen = cx.time;
+                }
+                self.poll_at.get_or_insert(cx.time + POLL_INTERVAL);
+                continue;
+            }
 
             let turn =
                 if served.is_urgent { MAX_REPAIR_BYTES_PER_TURN } else { MAX_BYTES_PER_TURN };
             let until = served.in_flight + (turn / rates.len()).min(window / 2);
             let mut sent = 0;
             while served.next <= served.last
+                && room > 0
                 && served.in_flight <= until
                 && served.spent_until <= cx.time + MAX_CREDIT
                 && !is_over_after(sent, cx.out)
@@ -294,24 +345,30 @@ impl CatchupSenders {
                 };
 
                 let size = bytes + OVERHEAD;
-                let reply = format!("{acks}.{size}");
                 if served.takes_headers && served.next > served.last {
                     let positions = serde_json::json!(stream.store().source_positions().export());
                     headers::append(&mut header, SOURCE_POSITIONS, &positions.to_string());
                     let commit = cx.groups.raft(served.group).map_or(0, |raft| raft.progress().0.0);
                     headers::append(&mut header, COMMIT_INDEX, &commit.to_string());
                 }
+                let on_link = entry.len() + header.len() + OVERHEAD;
+                room = room.saturating_sub(on_link);
+                served.sent_through = windows.send(served.peer, on_link, cx.time);
+                let reply = format!("{acks}.{size}-{on_link}-{}", served.sent_through);
                 let message = Outgoing {
                     reply: reply.as_bytes(),
                     header: &header,
                     ..Outgoing::to_peer(&served.inbox, &entry)
                 };
-                cx.out.send(system, ClientId::API, message);
+                if !cx.out.send(system, ClientId::API, message) {
+                    windows.abandon(served.peer, served.sent_through);
+                }
 
                 served.in_flight += size;
                 sent += 1;
                 if let Some(rate) = rate {
-                    served.spend(bytes, *rate, cx.time);
+                    let charged = served.beyond_growth(bytes, replica.applied_bytes());
+                    served.spend(charged, *rate, cx.time);
                 }
             }
 
@@ -341,7 +398,7 @@ impl CatchupSenders {
             raft.members().peers.contains(&it.peer)
                 && cx.nodes.is_online(it.peer)
                 && cx.time < it.last_seen + ABSENT_AFTER
-                && self.lag(served.group, &it.peer.to_string()).is_none()
+                && self.lag(served.group, it.peer).is_none()
         });
         // The additional member of a moving group does not raise the number of copies it needs.
         let stream = cx.engine.stream(streams.get(&served.group)?.stream())?;
@@ -360,6 +417,15 @@ impl CatchupSenders {
                     || streams.get(&served.group).is_some_and(StreamReplica::leads))
         };
         self.stop(is_over, cx);
+
+        // A sender that cannot use its turn must not hold up the others.
+        let window = window(cx.settings, cx.shards.shared());
+        for served in self.senders.values_mut().filter(|it| it.place.is_some()) {
+            let is_free = |it: &StreamReplica| cx.engine.can_apply(it.stream());
+            if !served.is_ready(window) || !streams.get(&served.group).is_some_and(is_free) {
+                served.place = None;
+            }
+        }
     }
 }
 
@@ -376,6 +442,15 @@ impl CatchupSender {
     /// Whether it has more to send, and its window and its rate allow that.
     fn is_ready(&self, window: usize) -> bool {
         self.next <= self.last && self.in_flight <= window / 2 && !self.is_paused
+    }
+
+    /// The part of so many sent `bytes` that does not just make up for the stream's growth. The
+    /// replica has `applied` so many bytes.
+    fn beyond_growth(&mut self, bytes: usize, applied: u64) -> usize {
+        let growth = applied.saturating_sub(self.matched_bytes).min(WINDOW_BYTES as u64);
+        let matched = growth.min(bytes as u64);
+        self.matched_bytes = applied - (growth - matched);
+        bytes - matched as usize
     }
 
     /// Charges sent bytes to a rate, which is not zero.

@@ -202,7 +202,7 @@ impl Replicas {
 
     /// How many sequences a replica on another server still has to fetch from this one.
     pub(crate) fn catch_up_lag(&self, id: GroupId, peer: PeerId) -> Option<u64> {
-        self.senders.lag(id, &peer.to_string())
+        self.senders.lag(id, peer)
     }
 
     /// The other members of a group that this server leads; see [`successors::rank`].
@@ -517,7 +517,7 @@ impl Replicas {
             }
         } else if let Some(id) = cx.work.inboxes.get(subject) {
             if let Some(replica) = self.streams.get_mut(id) {
-                replica.catch_up_received(message, cx.time);
+                replica.catch_up_received(message, cx);
             }
         } else if subject.starts_with("$JSC.SYNC.") || subject.starts_with(repair::PREFIX) {
             self.senders.start(subject, message, &mut self.streams, cx);

@@ -45,6 +45,8 @@ pub struct Transit<M> {
     pub stalls: BTreeSet<(usize, usize)>,
     /// The bytes per second that these servers can receive. Needs a `delay`.
     pub bandwidth: BTreeMap<usize, u64>,
+    /// The bytes that the link of each server with a limited bandwidth has taken.
+    pub carried: BTreeMap<usize, u64>,
     /// When the link of each server with a limited bandwidth has carried its backlog.
     busy_until: BTreeMap<usize, Timestamp>,
     pending: BTreeMap<(Timestamp, u64), (usize, Pending<M>)>,
@@ -65,6 +67,7 @@ impl<M> Default for Transit<M> {
             cuts: BTreeSet::new(),
             stalls: BTreeSet::new(),
             bandwidth: BTreeMap::new(),
+            carried: BTreeMap::new(),
             busy_until: BTreeMap::new(),
             pending: BTreeMap::new(),
             last_arrival: BTreeMap::new(),
@@ -104,6 +107,7 @@ impl<M> Transit<M> {
     /// Returns the time at which the link of a server has carried a further message.
     fn transmit(&mut self, to: usize, bytes: usize, now: Timestamp) -> Timestamp {
         let Some(rate) = self.bandwidth.get(&to) else { return now };
+        *self.carried.entry(to).or_default() += bytes as u64;
         let busy_until = self.busy_until.entry(to).or_default();
         let duration = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
         *busy_until = now.max(*busy_until).saturating_add(duration);

@@ -55,6 +55,7 @@ mod scenarios;
 pub(crate) mod script;
 pub(crate) mod sharding;
 mod simulation;
+mod slow_links;
 mod sources;
 mod space;
 pub(crate) mod stream_api;

@@ -70,6 +70,8 @@ pub(super) struct Progress {
     /// Bytes of entries applied since the last snapshot. Messages count uncompressed, because a
     /// replica that refills from the log stores them at no limited rate.
     pub bytes: usize,
+    /// Like `bytes`, since the replica has started.
+    pub total_bytes: u64,
     /// The store is being synced so that the log can go. Nothing is applied until that is over.
     pub is_frozen: bool,
     /// The failure ends when the store takes messages again.
@@ -321,8 +323,9 @@ impl StreamReplica {
         }
 
         let applied = entries.iter().take(next.map_or(usize::MAX, |next| next - from));
-        self.progress.bytes +=
-            applied.map(|entry| entry.data.len()).sum::<usize>().max(message_bytes);
+        let bytes = applied.map(|entry| entry.data.len()).sum::<usize>().max(message_bytes);
+        self.progress.bytes += bytes;
+        self.progress.total_bytes += bytes as u64;
         if let Some(next) = next {
             self.progress.unfinished = Some((record.clone(), next));
             cx.work.stalled.insert(self.id);

@@ -96,6 +96,8 @@ pub(crate) struct CatchUp {
     has_positions: bool,
     /// The open request is [urgent](SyncRequest::urgent).
     is_urgent: bool,
+    /// The peer that has got the open request.
+    source: Option<PeerId>,
     /// When to ask again.
     due: Time,
     reported: Time,
@@ -267,6 +269,7 @@ impl StreamReplica {
         let system = &cx.settings.system_account;
         let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
         let mut subject = self.sync.clone();
+        let mut source = self.leader;
         if let Some(repair) = &mut catch_up.repair {
             let Some((first, last)) = repair::wanted(stream, !catch_up.last.is_zero()) else {
                 return;
@@ -295,10 +298,12 @@ impl StreamReplica {
             {
                 subject = repair::subject(peer);
                 request.group = self.group.clone();
+                source = Some(peer);
             }
         } else if let Some(peer) = catch_up.next_source(cx.time).filter(|_| !is_served) {
             subject = repair::subject(peer);
             request.group = self.group.clone();
+            source = Some(peer);
         } else if !has_leader {
             return;
         }
@@ -308,6 +313,7 @@ impl StreamReplica {
         let is_seen =
             catch_up.repair.is_some() || cx.out.has_literal_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
+        catch_up.source = source.filter(|_| is_seen);
 
         catch_up.inbox.push_str("$JSC.R.");
         cx.random.append_name(8, &mut catch_up.inbox);
@@ -319,11 +325,15 @@ impl StreamReplica {
     }
 
     /// Keeps a message of the catch-up until it can be stored, unless too many wait.
-    pub(crate) fn catch_up_received(&mut self, message: &Incoming, now: Time) {
+    pub(crate) fn catch_up_received(&mut self, message: &Incoming, cx: &ClusterContext<'_>) {
+        let now = cx.time;
         if let Some(catch_up) =
             self.progress.catch_up.as_mut().filter(|it| it.bytes < MAX_KEPT_BYTES)
         {
             catch_up.due = now + STALLED_AFTER;
+            if !message.reply.is_empty() {
+                cx.groups.windows().record_received(now);
+            }
             if !catch_up.is_repair()
                 && let Some(unfetched) = Unfetched::decode(&message.payload, now)
             {
@@ -344,6 +354,7 @@ impl StreamReplica {
         catch_up.bytes = 0;
         catch_up.has_positions = false;
         catch_up.due = cx.time + RETRY_INTERVAL;
+        catch_up.source = None;
         let inbox = std::mem::take(&mut catch_up.inbox);
         if cx.work.inboxes.remove(&inbox).is_some() {
             cx.out.unsubscribe(&cx.settings.system_account, &inbox, Target::Cluster);
@@ -566,7 +577,14 @@ impl StreamReplica {
         let changes_pace = (returns_to_leader || is_urgent != catch_up.is_urgent)
             && !catch_up.has_job
             && self.leader.is_some_and(|leader| cx.has_extensions(leader));
-        let is_due = changes_pace || (catch_up.due <= cx.time && !catch_up.has_messages());
+        // The request may wait for its turn, and a new one would discard what is on its way.
+        let awaits_turn = catch_up.source.is_some_and(|source| {
+            cx.nodes.is_online(source)
+                && cx.time < cx.groups.windows().received_at() + STALLED_AFTER
+                && cx.time < catch_up.due + cx.settings.raft.catch_up_turn
+        });
+        let is_due =
+            changes_pace || (catch_up.due <= cx.time && !catch_up.has_messages() && !awaits_turn);
         if catch_up.reported + REPORT_EVERY <= cx.time {
             catch_up.reported = cx.time;
             self.report_catch_up(cx);

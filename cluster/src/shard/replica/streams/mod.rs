@@ -133,6 +133,11 @@ impl StreamReplica {
         &self.progress.digest
     }
 
+    /// The bytes of all entries that the replica has applied since it started.
+    pub(super) fn applied_bytes(&self) -> u64 {
+        self.progress.total_bytes
+    }
+
     /// Whether the replica fetches messages from a peer.
     pub(crate) fn is_catching_up(&self) -> bool {
         self.progress.catch_up.is_some()

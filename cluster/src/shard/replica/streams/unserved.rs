@@ -167,7 +167,7 @@ impl StreamReplica {
             Err(error) => return self.fail(error.to_string(), cx),
         };
         self.close_inbox(cx);
-        self.catch_up_received(&Incoming { payload, ..Incoming::default() }, cx.time);
+        self.catch_up_received(&Incoming { payload, ..Incoming::default() }, cx);
 
         let cause = format!("No replica has its messages from {first} to {last}.");
         let text = format!("JetStream stream {} goes on after a loss. {cause}", self.label());

@@ -1,0 +1,224 @@
+//! One window for everything that this server sends to a peer that catches up: entries of logs, and
+//! messages of catch-ups and repairs. The shards of a server share the windows.
+//!
+//! Heartbeats and new entries use the same connection, and wait behind whatever is queued there. So
+//! the receiver grants the window with its acknowledgements: the window is what the receiver has
+//! acknowledged within about [`HORIZON`]. The queue then takes about that long on any link. On a
+//! fast link, the window doubles with every round trip.
+//!
+//! A connection keeps its order, so an acknowledgement covers all earlier bytes of every transfer.
+//! A transfer whose receiver is stuck therefore holds up no other transfer for long.
+//!
+//! Invariant: a transfer is admitted only if the window has room for all transfers that have waited
+//! longer. The bytes in flight exceed the window by one read or message for each shard at most.
+
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use jetstream::util::time::Timestamp;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// How long the bytes in flight should take. A follower is not current after two silent heartbeats.
+const HORIZON: Time = Time::from_millis(500);
+/// The window of a peer that has acknowledged nothing.
+const MIN_BYTES: u64 = 64 << 10;
+/// Without an acknowledgement, bytes count as gone after this time plus the time that they take.
+const PATIENCE: Time = Time::from_secs(1);
+/// The bytes that a link is expected to carry from one server within [`HORIZON`] at least: 2 Mbit/s.
+const MIN_CARRIED: u64 = 128 << 10;
+/// How often a transfer that waits asks again. Another shard may get the acknowledgements.
+pub(crate) const POLL_INTERVAL: Time = Time::from_millis(10);
+
+/// The windows of one server.
+#[derive(Default)]
+pub(crate) struct SharedWindows(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// When the monotonic clock of the first shard was zero.
+    since: Option<Timestamp>,
+    peers: BTreeMap<PeerId, Window>,
+    next_ticket: u64,
+    /// When bytes of any transfer to this server last arrived.
+    received_at: Time,
+}
+
+#[derive(Default)]
+struct Window {
+    sent: Offset,
+    /// The bytes before this offset have left the link.
+    arrived: Offset,
+    /// The acknowledged bytes, which fade within [`HORIZON`], as of `acknowledged_at`.
+    granted: u64,
+    acknowledged_at: Time,
+    /// Since when the bytes in flight have waited for an acknowledgement.
+    waits_since: Time,
+    /// The bytes that each waiting transfer wants to send, by its ticket.
+    waiting: BTreeMap<u64, u64>,
+}
+
+/// A position in all the bytes that transfers have sent to one peer.
+pub(crate) type Offset = u64;
+
+/// A shard's access to the windows.
+#[derive(Clone, Default)]
+pub(crate) struct PeerWindows {
+    shared: Arc<SharedWindows>,
+    /// How far the shard's clock is behind that of the first shard.
+    clock_offset: Time,
+}
+
+/// A transfer's place among the transfers that wait for a window. Dropping it gives it up.
+pub(crate) struct Place {
+    shared: Arc<SharedWindows>,
+    peer: PeerId,
+    ticket: u64,
+}
+
+impl Place {
+    /// Lower tickets are admitted first.
+    pub(crate) fn ticket(&self) -> u64 {
+        self.ticket
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        if let Some(window) = self.shared.0.lock().peers.get_mut(&self.peer) {
+            window.waiting.remove(&self.ticket);
+        }
+    }
+}
+
+impl Window {
+    fn granted_at(&self, now: Time) -> u64 {
+        let left = HORIZON.saturating_sub(now.saturating_sub(self.acknowledged_at));
+        self.granted.saturating_mul(left.as_micros() as u64) / HORIZON.as_micros() as u64
+    }
+
+    /// The bytes that may be sent now.
+    fn room(&mut self, now: Time) -> u64 {
+        let horizons = (self.sent - self.arrived) as f64 / self.granted.max(MIN_CARRIED) as f64;
+        if self.waits_since + PATIENCE + HORIZON.mul_f64(horizons) <= now {
+            self.arrived = self.sent;
+        }
+        (MIN_BYTES + self.granted_at(now)).saturating_sub(self.sent - self.arrived)
+    }
+}
+
+impl PeerWindows {
+    /// For a shard whose monotonic clock was zero at `since`.
+    pub(crate) fn new(shared: Arc<SharedWindows>, since: Timestamp) -> PeerWindows {
+        let first = *shared.0.lock().since.get_or_insert(since);
+        PeerWindows { shared, clock_offset: since.saturating_since(first) }
+    }
+
+    fn with<T>(&self, peer: PeerId, now: Time, call: impl FnOnce(&mut Window, Time) -> T) -> T {
+        call(self.shared.0.lock().peers.entry(peer).or_default(), now + self.clock_offset)
+    }
+
+    /// Queues a transfer that wants to send about so many `bytes`.
+    pub(crate) fn enqueue(&self, peer: PeerId, bytes: usize) -> Place {
+        let mut state = self.shared.0.lock();
+        state.next_ticket += 1;
+        let ticket = state.next_ticket;
+        state.peers.entry(peer).or_default().waiting.insert(ticket, bytes as u64);
+        Place { shared: self.shared.clone(), peer, ticket }
+    }
+
+    /// The bytes that the transfer at `place` may send now; 0 if the transfer must wait. Its last
+    /// read or message may exceed them.
+    pub(crate) fn room(&self, place: &Place, now: Time) -> usize {
+        self.with(place.peer, now, |window, now| {
+            let room = window.room(now);
+            let mut ahead = window.waiting.range(..place.ticket).map(|(_, bytes)| *bytes);
+            ahead.try_fold(room, u64::checked_sub).unwrap_or(0) as usize
+        })
+    }
+
+    /// Records bytes that are being sent. Returns the offset of their end.
+    pub(crate) fn send(&self, peer: PeerId, bytes: usize, now: Time) -> Offset {
+        self.with(peer, now, |window, now| {
+            if window.sent == window.arrived {
+                window.waits_since = now;
+            }
+            window.sent += bytes as u64;
+            window.sent
+        })
+    }
+
+    /// Records that the peer has acknowledged so many `bytes`, which end at `offset`.
+    pub(crate) fn acknowledge(&self, peer: PeerId, offset: Offset, bytes: usize, now: Time) {
+        self.with(peer, now, |window, now| {
+            window.arrived = offset.clamp(window.arrived, window.sent);
+            // A large message may have taken longer than the horizon.
+            let took = now.saturating_sub(window.waits_since).max(HORIZON);
+            let carried = (bytes as f64 * HORIZON.div_duration_f64(took)) as u64;
+            window.granted = window.granted_at(now).saturating_add(carried).min(window.sent);
+            window.acknowledged_at = window.acknowledged_at.max(now);
+            window.waits_since = now;
+        });
+    }
+
+    /// Records that nobody will acknowledge the bytes that end at `offset`.
+    pub(crate) fn abandon(&self, peer: PeerId, offset: Offset) {
+        if let Some(window) = self.shared.0.lock().peers.get_mut(&peer) {
+            window.arrived = offset.clamp(window.arrived, window.sent);
+        }
+    }
+
+    /// Records that bytes of a transfer to this server have arrived.
+    pub(crate) fn record_received(&self, now: Time) {
+        self.shared.0.lock().received_at = now + self.clock_offset;
+    }
+
+    /// When bytes of any transfer to this server last arrived. Meanwhile a request may just wait for
+    /// its turn: in its sender's window, or on this server's link behind the bytes of other peers.
+    pub(crate) fn received_at(&self) -> Time {
+        self.shared.0.lock().received_at.saturating_sub(self.clock_offset)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::fixtures::ms;
+
+    const PEER: PeerId = PeerId([1; 8]);
+    const MIN: usize = MIN_BYTES as usize;
+
+    #[test]
+    fn acknowledgements_open_the_window_for_a_while() {
+        let windows = PeerWindows::default();
+        let place = windows.enqueue(PEER, 1);
+        let first = windows.send(PEER, MIN / 2, ms(0));
+        let second = windows.send(PEER, MIN / 2, ms(0));
+        assert_eq!(windows.room(&place, ms(0)), 0);
+
+        // The first transfer is stuck, and its acknowledgement comes late.
+        windows.acknowledge(PEER, second, MIN / 2, ms(10));
+        windows.abandon(PEER, first);
+        let rooms = [10, 260, 510].map(|at| windows.room(&place, ms(at)));
+        assert_eq!(rooms, [MIN + MIN / 2, MIN + MIN / 4, MIN]);
+    }
+
+    #[test]
+    fn a_slow_message_grants_only_its_share_of_the_horizon() {
+        let windows = PeerWindows::default();
+        let end = windows.send(PEER, 16 * MIN, ms(0));
+        windows.acknowledge(PEER, end, 16 * MIN, ms(2_000));
+        assert_eq!(windows.room(&windows.enqueue(PEER, 1), ms(2_000)), MIN + 4 * MIN);
+    }
+
+    #[test]
+    fn transfers_take_turns_and_go_on_without_acknowledgements() {
+        let windows = PeerWindows::default();
+        windows.send(PEER, 2 * MIN, ms(0));
+        let [first, second] = [MIN, 1].map(|bytes| windows.enqueue(PEER, bytes));
+        assert_eq!(windows.room(&first, ms(1_499)), 0);
+        assert_eq!([&first, &second].map(|it| windows.room(it, ms(1_500))), [MIN, 0]);
+        drop(first);
+        assert_eq!(windows.room(&second, ms(1_500)), MIN);
+    }
+}

@@ -1,0 +1,145 @@
+//! Catch-ups over links with a limited bandwidth.
+
+use super::lost_peers::stored_on;
+use super::test_cluster::{Profile, TestCluster};
+use crate::shard::Settings;
+use bytes::Bytes;
+use jetstream::util::random::Random;
+use serde_json::json;
+use std::time::Duration;
+
+/// 10 Mbit/s, in bytes per second.
+const SLOW: u64 = 1_250_000;
+/// Below the size from which messages are compressed.
+const MESSAGE_BYTES: usize = 8_000;
+const LARGE_BYTES: usize = 1_000_000;
+
+/// Where the leaders have the messages that a server has missed.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Source {
+    Logs,
+    Stores,
+    /// Every second stream has compacted its log.
+    Both,
+}
+
+fn publish(cluster: &mut TestCluster, subject: &str, count: usize, bytes: usize) {
+    let mut random = Random::new(1);
+    let body: Bytes = (0..bytes / 8).flat_map(|_| random.next().to_le_bytes()).collect();
+    for _ in 0..count {
+        cluster.publish_bytes(0, subject, "", body.clone());
+    }
+}
+
+/// Has the third server return over a link of so many bytes a second, while each of its `streams`
+/// lacks so many `messages` of so many `bytes`. Asserts that the link carries those once, without a
+/// pause and without an election.
+fn assert_sent_once(source: Source, bandwidth: u64, streams: usize, messages: usize, bytes: usize) {
+    // Each further leader puts a whole message on the link.
+    let servers = if bytes < LARGE_BYTES { 3 } else { 5 };
+    let profiles = vec![Profile { shards: 2, ..Profile::default() }; servers];
+    let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
+    let names: Vec<String> = (0..streams).map(|n| format!("T{n}")).collect();
+    names
+        .iter()
+        .for_each(|name| cluster.add_stream(json!({ "name": name, "num_replicas": servers })));
+    // The balancing of the start ends.
+    cluster.seconds(70);
+    cluster.take_down(2);
+    names.iter().for_each(|name| _ = cluster.leading(name));
+
+    let (compacted, logged) = names.split_at(match source {
+        Source::Logs => 0,
+        Source::Stores => streams,
+        Source::Both => streams / 2,
+    });
+    for name in compacted {
+        publish(&mut cluster, name, messages, bytes);
+        cluster.seconds(1);
+        cluster.discard_log(Some(name));
+    }
+    logged.iter().for_each(|name| publish(&mut cluster, name, messages, bytes));
+    cluster.seconds(2);
+
+    let terms = |cluster: &TestCluster| -> Vec<_> {
+        let term = |name| cluster.raft_of(0, name).expect("a member").hard_state().term;
+        names.iter().map(String::as_str).chain([""]).map(term).collect()
+    };
+    let stored = |cluster: &TestCluster, name: &String| {
+        let engines = cluster.shards(2).iter().map(|shard| shard.engine());
+        let mut found = engines.filter_map(|it| it.stream(it.hosted("A", name)?));
+        found.next().map_or(0, |stream| stream.last_sequence().get())
+    };
+    let (terms_before, start) = (terms(&cluster), cluster.now);
+    cluster.transit().delay = Duration::from_millis(2);
+    cluster.transit().bandwidth.insert(2, bandwidth);
+    cluster.start(2);
+    let missing = (streams * messages * bytes) as f64;
+    let needed = missing / bandwidth as f64;
+    cluster.run_for(Duration::from_secs_f64(0.9 * needed));
+    cluster.wait_until("the catch-ups", |cluster| {
+        names.iter().all(|name| stored(cluster, name) == messages as u64)
+    });
+
+    let sent = cluster.transit().carried[&2] as f64 / missing;
+    let took = cluster.now.saturating_since(start).as_secs_f64();
+    let case = format!("{source:?}: sent {sent:.2} times, in {took:.1} s instead of {needed:.1} s");
+    println!("{case}");
+    assert!((1.0..1.2).contains(&sent) && took < 1.2 * needed + 3.0, "{case}");
+    assert_eq!(terms(&cluster), terms_before, "{case}\n{}", cluster.log());
+}
+
+#[test]
+fn logs_are_sent_once() {
+    assert_sent_once(Source::Logs, SLOW, 6, 400, MESSAGE_BYTES);
+}
+
+#[test]
+fn stores_are_sent_once() {
+    assert_sent_once(Source::Stores, SLOW, 6, 400, MESSAGE_BYTES);
+}
+
+#[test]
+fn many_logs_and_stores_share_a_link() {
+    assert_sent_once(Source::Both, SLOW, 24, 100, MESSAGE_BYTES);
+}
+
+#[test]
+fn a_faster_link_is_filled_too() {
+    assert_sent_once(Source::Both, 10 * SLOW, 4, 1_000, MESSAGE_BYTES);
+}
+
+#[test]
+fn large_messages_are_sent_once() {
+    assert_sent_once(Source::Both, SLOW, 8, 3, LARGE_BYTES);
+}
+
+/// Each request waits for its turn so long that the replica repeats the request.
+#[test]
+#[ignore = "long"]
+fn a_long_queue_is_sent_once() {
+    assert_sent_once(Source::Logs, SLOW, 120, 8, 100_000);
+}
+
+/// The rate applied to the new messages too, so the replica never gained on its leader.
+#[test]
+fn a_catch_up_outruns_writes_above_its_rate() {
+    let rate = 10 * MESSAGE_BYTES;
+    let mut cluster =
+        TestCluster::with(3, Settings { max_catch_up_rate: rate, ..Settings::default() }, 0);
+    cluster.add_stream(json!({}));
+    cluster.take_down(2);
+    cluster.leader_of("S");
+    publish(&mut cluster, "s.a", 300, MESSAGE_BYTES);
+    cluster.discard_log(Some("S"));
+    cluster.start(2);
+    cluster.wait_until("the first message", |cluster| stored_on(cluster, 2) > 0);
+
+    // In 5 s, the rate allows 50 messages, and 100 are new.
+    for _ in 0..50 {
+        publish(&mut cluster, "s.a", 2, MESSAGE_BYTES);
+        cluster.run_for(Duration::from_millis(100));
+    }
+    let stored = stored_on(&cluster, 2);
+    assert!((140..=160).contains(&stored), "{stored}");
+}
