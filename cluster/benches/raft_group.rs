@@ -183,6 +183,7 @@ impl Groups {
                     secrets: Arc::new(|| Box::new(Zeros)),
                     bootstrap: Some(peers()),
                     was_member: false,
+                    memory: Default::default(),
                 };
                 let (log, recovered) = GroupLog::open(options, self.timestamp())?;
                 (Log::Disk { log: Box::new(log), is_busy: false }, recovered)

@@ -63,6 +63,7 @@ fn open(disk: &SharedDisk, dir: &Path, group: usize, began: Instant) -> Outcome<
         secrets: secrets(),
         bootstrap: Some(PeerState::default()),
         was_member: false,
+        memory: Default::default(),
     };
     Ok(Group { log: GroupLog::open(options, now(began))?.0, last: Position::START, term: Term(0) })
 }

@@ -69,6 +69,7 @@ fn options(disk: &SimDisk, group: &str, keys: Option<&str>) -> LogOptions {
         secrets: Arc::new(|| Box::new(Zeros)),
         bootstrap: None,
         was_member: true,
+        memory: Default::default(),
     }
 }
 

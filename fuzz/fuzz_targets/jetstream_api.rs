@@ -100,6 +100,8 @@ fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> Shard {
         max_buffered_bytes: 0,
         request_queue_limit: 0,
         info_queue_limit: 0,
+        working_memory: jetstream::working_memory::DEFAULT_MIN_BYTES..=u64::MAX,
+        memory_budget: Default::default(),
         batches: BatchLimits::default(),
         ack_format: AckFormat::V1,
         api_reply_v2: false,

@@ -60,6 +60,7 @@ fn open(disk: &SimDisk) -> (GroupLog, Recovered) {
         secrets: Arc::new(|| Box::new(Zeros)),
         bootstrap: None,
         was_member: false,
+        memory: Default::default(),
     };
     GroupLog::open(options, Timestamp::from_seconds(1)).expect("the disk has no faults")
 }

@@ -34,6 +34,7 @@ pub mod gojson;
 pub mod guarantees;
 pub mod headers;
 pub mod intervention;
+pub mod memory_budget;
 pub mod metadata;
 mod overlaps;
 pub mod problem;

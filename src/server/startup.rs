@@ -8,7 +8,7 @@ pub use migration::{check_migration, recover};
 
 use crate::base::config::cli::Exit;
 use crate::base::config::environment::ProcessEnvironment;
-use crate::base::config::no_effect::NoEffect;
+use crate::base::config::no_effect::{GO_MEMORY_LIMIT, NoEffect};
 use crate::base::config::options::auth::ConnectionType;
 use crate::base::config::options::{LogFormat, Options};
 use crate::base::config::secret::Secret;
@@ -148,8 +148,11 @@ fn serve(options: Options, launch: Launch, log: Arc<Logger>) -> Result<(), Exit>
         return Err(fatal(&log, &format!("error starting profiler: {e}")));
     }
     log_configuration(server.services(), &options, &log);
+    let derives_budget = options.jetstream.enabled && options.jetstream.max_cache_memory.is_none();
     for variable in NoEffect::in_environment(&ProcessEnvironment) {
-        log_warn!(log, "{variable}");
+        if variable != GO_MEMORY_LIMIT || !derives_budget {
+            log_warn!(log, "{variable}");
+        }
     }
     if let Err(e) = limit {
         log_debug!(log, "The limit of open files could not be raised: {e}");

@@ -23,6 +23,7 @@ mod layouts;
 mod leafnodes;
 mod matrix;
 mod members;
+mod memory_budget;
 mod mixed;
 mod monitoring;
 mod mqtt;

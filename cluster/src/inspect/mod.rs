@@ -221,6 +221,7 @@ impl Inspector {
             secrets: self.stored.secrets.clone(),
             bootstrap: None,
             was_member: false,
+            memory: Default::default(),
         })
     }
 

@@ -387,6 +387,9 @@ impl ServerShard {
             cluster.end_turn(&mut cx);
         }
         self.engine.start_commit(now, out);
+        if let Some(cluster) = &mut self.cluster {
+            cluster.services.groups.release_memory(&self.engine.settings().memory_budget);
+        }
     }
 
     /// Counters of repairs and the scrub; `None` on a single server.

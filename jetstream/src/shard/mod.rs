@@ -37,6 +37,7 @@ mod exchange;
 mod host;
 mod ids;
 mod inspection;
+mod memory;
 mod monitor;
 mod outbox;
 mod recovery;
@@ -101,6 +102,7 @@ use consumer_set::Handover;
 use entry::StreamEntries;
 use exchange::Exchange;
 use ids::{GlobalStreamId, IdSource};
+use memory::Evictions;
 use scheduler::job_queue::JobQueue;
 use scheduler::run_queue::RunQueue;
 use scheduler::store_queue::Backlog;
@@ -124,6 +126,7 @@ pub struct Shard {
     openings: Openings,
     restores: Restores,
     exchange: Exchange,
+    evictions: Evictions,
     /// Calls of [`Shard::debug_check`] since its last check.
     unchecked: Cell<usize>,
 
@@ -183,6 +186,7 @@ impl Shard {
             openings: Openings::default(),
             restores: Restores::default(),
             exchange: Exchange::new(shard),
+            evictions: Evictions::default(),
             unchecked: Cell::new(0),
             accounts: Accounts::new(shard, catalog.clone(), files.settings().clone()),
             catalog,

@@ -3,6 +3,7 @@
 use super::recovery::paths::StorePaths;
 use crate::consumer::AckFormat;
 use crate::guarantees::Guarantees;
+use crate::memory_budget::MemoryBudget;
 use crate::store::file::encryption::{Cipher, EncryptionConfig};
 use crate::stream::QueueLimits;
 use crate::stream::context::BatchLimits;
@@ -78,6 +79,8 @@ pub struct Settings {
     pub info_queue_limit: u64,
     /// The lowest and the highest limit of an account's [working memory](crate::working_memory).
     pub working_memory: RangeInclusive<u64>,
+    /// The budget for the caches of all stores and RAFT logs. Clones of the settings share it.
+    pub memory_budget: MemoryBudget,
     /// Bounds on batches.
     pub batches: BatchLimits,
     /// Whether backups are in the form of servers before 2.15.
@@ -118,6 +121,7 @@ impl Settings {
             request_queue_limit: 0,
             info_queue_limit: 0,
             working_memory: DEFAULT_MIN_BYTES..=u64::MAX,
+            memory_budget: MemoryBudget::default(),
             batches: BatchLimits::default(),
             tar_backups: false,
             ack_format: AckFormat::V1,

@@ -11,6 +11,7 @@ pub(crate) mod delivery;
 pub(crate) mod expiry;
 pub(crate) mod large_states;
 pub(crate) mod management;
+mod memory_budget;
 pub(crate) mod mirrors;
 pub(crate) mod origins;
 pub(crate) mod publish;

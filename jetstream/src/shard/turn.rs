@@ -229,6 +229,7 @@ impl Shard {
     }
 
     /// Starts making stored data durable. Replies that need not wait for the disk are sent at once.
+    /// Stores release memory if the server's budget needs that.
     pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.debug_check();
         self.context(now, out).spawn_due_checkpoint();
@@ -242,6 +243,7 @@ impl Shard {
         for id in dirty {
             self.with_stream(id, now, out, StreamEntry::start_commit);
         }
+        super::memory::evict(self, now, out);
     }
 
     /// Makes stored data durable, and sends the replies that waited for it.
@@ -258,7 +260,7 @@ impl Shard {
 
     /// Whether [`Shard::start_commit`] has something to do.
     pub fn has_uncommitted(&self) -> bool {
-        !self.commits.is_empty()
+        !self.commits.is_empty() || self.evictions.is_pending()
     }
 
     /// Whether so many replies wait for the disk that the driver must stop dispatching messages

@@ -458,6 +458,16 @@ pub trait Store: Send {
     /// Loads the blocks that `access` needs. An error is left for the access itself to meet.
     fn prefetch(&mut self, _access: &Access<'_>) {}
 
+    /// Starts the store's part in a round of the [memory budget](crate::memory_budget). Stores with
+    /// a lower rank release their memory first. Returns `None` if the store has nothing to release.
+    fn eviction_rank(&mut self, _now: Timestamp) -> Option<u64> {
+        None
+    }
+
+    /// Frees the cached bytes that the memory budget needs back. It may write buffered records to
+    /// their file, but never syncs.
+    fn release_memory(&mut self) {}
+
     /// The message at `sequence`. One that was lost to damage is [`StoreError::CorruptMessage`].
     fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>>;
 

@@ -1,4 +1,4 @@
-//! Counting the memory that many owners hold for one account (docs/limits.md).
+//! Counting the memory that many owners hold for one account or server (docs/limits.md).
 //!
 //! Invariant: the total of a [`Meter`] is the sum of its live [`Charge`]s. A charge is stored
 //! beside what it counts, so no way of dropping that can forget to release it.
@@ -47,6 +47,11 @@ impl Charge {
             self.meter.0.0.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
             self.bytes = bytes;
         }
+    }
+
+    /// The bytes of this charge.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// The bytes of the meter's other charges.

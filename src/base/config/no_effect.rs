@@ -39,10 +39,16 @@ pub const KEYS: [NoEffect; 9] = [
     NoEffect { key: "*.ca_certs_match", reason: CERTIFICATE_STORE },
 ];
 
+/// `GOMEMLIMIT`, on a server that does not derive its cache budget from that variable.
+pub const GO_MEMORY_LIMIT: NoEffect = NoEffect {
+    key: "GOMEMLIMIT",
+    reason: "it only sets the default of JetStream's `max_cache_memory`",
+};
+
 /// Variables of Go's runtime, each with the text that its value must contain to matter.
 pub const VARIABLES: [(NoEffect, &str); 3] = [
     (NoEffect { key: "GOMAXPROCS", reason: "limit the processors with a cgroup or taskset" }, ""),
-    (NoEffect { key: "GOMEMLIMIT", reason: "limit the memory with a cgroup" }, ""),
+    (GO_MEMORY_LIMIT, ""),
     // `fips140=on` and `fips140=only`.
     (NoEffect { key: "GODEBUG", reason: "there is no FIPS 140 mode" }, "fips140=on"),
 ];

@@ -67,6 +67,22 @@ pub fn usable_memory_bytes() -> u64 {
     }
 }
 
+/// Parses the value of `GOMEMLIMIT`: bytes with an optional unit from `B` to `TiB`, or `off`, for
+/// which it returns `None`.
+///
+/// # Errors
+/// The value has another form.
+pub fn parse_go_memory_limit(value: &str) -> Result<Option<u64>, String> {
+    if value.is_empty() || value == "off" {
+        return Ok(None);
+    }
+    let digits = value.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+    let units = [("", 0), ("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
+    let unit = units.into_iter().find(|(unit, _)| value.strip_prefix(digits) == Some(unit));
+    let bytes = unit.and_then(|(_, shift)| digits.parse::<u64>().ok()?.checked_mul(1 << shift));
+    bytes.map(Some).ok_or_else(|| format!("{value:?} is not a size such as 512MiB"))
+}
+
 /// The lowest memory limit of the control groups that the process is in. `groups` is what the
 /// kernel lists in `/proc/self/cgroup`, `mounted` where the groups are.
 fn memory_limit(groups: &str, mounted: &Path) -> Option<u64> {
@@ -105,6 +121,18 @@ mod tests {
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("read");
         assert_eq!((soft, hard), (limit.soft, limit.hard));
         assert_eq!(soft, hard);
+    }
+
+    #[test]
+    fn the_memory_limit_of_go_has_binary_units() {
+        let valid = [("1024", 1 << 10), ("5B", 5), ("256MiB", 256 << 20), ("2TiB", 2 << 40)];
+        for (value, bytes) in valid {
+            assert_eq!(parse_go_memory_limit(value), Ok(Some(bytes)), "{value}");
+        }
+        assert_eq!(parse_go_memory_limit("off"), Ok(None));
+        for value in ["1GB", "1.5GiB", "MiB", "-1", "1 GiB", "99999999999TiB"] {
+            assert!(parse_go_memory_limit(value).is_err(), "{value}");
+        }
     }
 
     #[test]

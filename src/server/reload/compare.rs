@@ -398,6 +398,8 @@ fn compare_jetstream(
         fixed("JetStreamMaxCatchupRate", &old_rate, &new_rate)?;
         let [old_memory, new_memory] = [was, is].map(|it| it.max_working_memory.unwrap_or(0));
         fixed("JetStreamMaxWorkingMemory", &old_memory, &new_memory)?;
+        let [old_cache, new_cache] = [was, is].map(|it| it.max_cache_memory.unwrap_or(0));
+        fixed("JetStreamMaxCacheMemory", &old_cache, &new_cache)?;
         fixed("JetStreamShards", &was.shards.unwrap_or(0), &is.shards.unwrap_or(0))?;
     }
     fixed("StreamMaxBufferedMsgs", &was.max_buffered_messages, &is.max_buffered_messages)?;

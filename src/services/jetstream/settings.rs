@@ -1,5 +1,6 @@
 //! The settings of JetStream, from the options and the machine.
 
+use crate::base::config::environment::{Environment, ProcessEnvironment};
 use crate::base::config::options::Options;
 use crate::base::config::options::jetstream::{
     DEFAULT_CATCHUP_RATE, JetStreamOptions, MAX_SHARDS, StoreCipher, SyncInterval,
@@ -15,6 +16,7 @@ use cluster::shard::{MetaCompaction, Settings as ClusterSettings};
 use jetstream::api::responses::AccountLimits;
 use jetstream::consumer::AckFormat;
 use jetstream::guarantees::{Commit, Guarantees};
+use jetstream::memory_budget::{DEFAULT_LIMIT_BYTES, MemoryBudget};
 use jetstream::shard::accounts::usage;
 use jetstream::shard::{AccountSpec, Keys, Settings, Tiers};
 use jetstream::store::file::encryption::Cipher;
@@ -29,6 +31,8 @@ use std::path::{Path, PathBuf};
 /// The memory and storage limits that apply if the machine's sizes are unknown.
 const FALLBACK_MEMORY: i64 = 256 << 20;
 const FALLBACK_STORE: i64 = 1 << 40;
+/// The smallest default of `max_cache_memory`: two blocks of the largest size.
+const MIN_CACHE_BYTES: u64 = 16 << 20;
 
 /// Why JetStream did not start.
 #[derive(Debug, thiserror::Error)]
@@ -94,12 +98,33 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         request_queue_limit: positive(o.request_queue_limit),
         info_queue_limit: positive(o.info_queue_limit),
         working_memory: working_memory(o),
+        memory_budget: MemoryBudget::new(cache_bytes(server, o)),
         batches: batches(o),
         tar_backups: has_flag("js_tar_backups"),
         ack_format: if has_flag("js_ack_fc_v2") { AckFormat::V2 } else { AckFormat::V1 },
         api_reply_v2: has_flag("js_api_reply_v2"),
         snapshot_sources: has_flag("js_snapshot_sources"),
     })
+}
+
+/// The limit of the server's caches. The default is a quarter of the memory that the machine, the
+/// cgroup and `GOMEMLIMIT` allow.
+fn cache_bytes(server: &ServerCore, options: &JetStreamOptions) -> u64 {
+    if let Some(bytes) = options.max_cache_memory {
+        return bytes;
+    }
+
+    let variable = ProcessEnvironment.variable("GOMEMLIMIT").unwrap_or_default();
+    let of_variable = match limits::parse_go_memory_limit(&String::from_utf8_lossy(&variable)) {
+        Ok(bytes) => bytes,
+        Err(error) => {
+            log_warn!(server.log, "`GOMEMLIMIT` has no effect: {error}");
+            None
+        }
+    };
+    let of_machine = Some(limits::usable_memory_bytes()).filter(|bytes| *bytes > 0);
+    let memory = of_variable.into_iter().chain(of_machine).min();
+    memory.map_or(DEFAULT_LIMIT_BYTES, |bytes| (bytes / 4).max(MIN_CACHE_BYTES))
 }
 
 /// The lowest and the highest limit of an account's working memory. By default, an account without

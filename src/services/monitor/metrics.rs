@@ -173,6 +173,8 @@ pub(crate) fn metrics(
 
 fn general(figures: &mut Scrape, server: &ServerServices) {
     let mut fields = fields(&varz(server));
+    // The metrics of JetStream have these figures, with a label for each use.
+    fields.remove("cache_memory");
     // One family with a label serves alerts better than one family for each reason.
     fields.remove("interventions");
     for (reason, count) in server.core().account_registry().interventions().counts() {

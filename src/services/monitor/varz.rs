@@ -4,7 +4,7 @@
 //! keeps its first document and renews parts of it, which cannot be told from this except that its
 //! fields that no reload changes are those of the start.
 
-use super::jetstream::JetStream;
+use super::jetstream::{JetStream, running};
 use crate::base::config;
 use crate::base::config::options::Options;
 use crate::base::config::options::gateway::RemoteGatewayOptions;
@@ -23,6 +23,7 @@ use crate::core::events::feature_flags;
 use crate::core::server::KindCounters;
 use crate::core::server::refusals;
 use crate::services::server::ServerServices;
+use jetstream::memory_budget::MemoryReport;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -199,6 +200,9 @@ document! {
         #[serde(skip_serializing_if = "Option::is_none")]
         http_gateway: Option<Value> =
             port.is_set().then(|| json!({"port": port.configured(), "requests": requests})),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        cache_memory: Option<MemoryReport> =
+            running(server).map(|handle| handle.settings().memory_budget.report()),
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
         interventions: BTreeMap<&'static str, u64> = {
             let counts = server.core().account_registry().interventions().counts();

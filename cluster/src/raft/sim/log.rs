@@ -69,6 +69,7 @@ impl RealLog {
             secrets: Arc::new(|| Box::new(Numbers(Random::new(1)))),
             bootstrap: Some(members),
             was_member,
+            memory: Default::default(),
         };
         let (log, recovered) = GroupLog::open(options, moment(now)).expect("the disk works");
         self.log = Some(log);

@@ -29,8 +29,6 @@ const BLOCK: u64 = 4 << 20;
 const MAX_STALE: u64 = 256 << 10;
 /// The highest index of a log: the store's files use two bits of a sequence for other purposes.
 const LAST_INDEX: Index = Index((1 << 62) - 2);
-/// Bytes of loaded blocks. A log is read from one end to the other, if at all.
-const CACHE: usize = 1 << 20;
 
 /// The message store that holds a group's log entries.
 pub(super) struct Entries {
@@ -337,6 +335,13 @@ impl Entries {
         }
     }
 
+    /// Frees the cached entries, which the files have too. It does not call the disk.
+    pub(super) fn release_memory(&mut self) {
+        if let Some(Stored::File(store)) = &mut self.store {
+            store.release_memory();
+        }
+    }
+
     /// Whether [`Entries::close`] has nothing left to do.
     pub(super) fn is_closed(&self) -> bool {
         !matches!(self.store, Some(Stored::File(_)))
@@ -376,7 +381,7 @@ fn store_options(location: &LogLocation, now: Timestamp) -> FileStoreOptions {
     let random = (location.secrets)();
     let mut options = FileStoreOptions::new(disk, dir, now.to_date_time(), random);
     options.block_size = if location.group == "_meta_" { META_BLOCK } else { BLOCK };
-    options.cache_bytes = CACHE;
+    options.memory = location.memory.clone();
     options.is_log = true;
     options.encryption = super::encryption(location.keys.as_ref(), &location.group);
     options

@@ -354,6 +354,16 @@ impl GroupFiles {
         snapshot.map_or(Found::Nothing, |snapshot| Found::Snapshot(Arc::new(snapshot)))
     }
 
+    /// Whether the server's memory budget is nearly used up.
+    pub(super) fn is_memory_tight(&self) -> bool {
+        self.location.memory.is_tight()
+    }
+
+    /// See [`Entries::release_memory`].
+    pub(super) fn release_memory(&mut self) {
+        self.entries.release_memory();
+    }
+
     /// The state of the store of the entries, unless it is closed.
     pub(super) fn state(&mut self) -> Option<jetstream::types::StreamState> {
         self.entries.state()

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use jetstream::config::StorageType;
 use jetstream::disk::SharedDisk;
+use jetstream::memory_budget::MemoryBudget;
 use jetstream::shard::{Keys, Secrets};
 use xxhash_rust::xxh64::xxh64;
 
@@ -20,6 +21,7 @@ pub(super) struct LogLocation {
     pub storage: StorageType,
     pub keys: Option<Keys>,
     pub secrets: Secrets,
+    pub memory: MemoryBudget,
 }
 
 impl fmt::Debug for LogLocation {
@@ -30,8 +32,8 @@ impl fmt::Debug for LogLocation {
 
 impl LogLocation {
     pub(super) fn new(options: &LogOptions) -> Arc<LogLocation> {
-        let LogOptions { disk, dir, group, storage, keys, secrets, .. } = options.clone();
-        Arc::new(LogLocation { disk, dir, group, storage, keys, secrets })
+        let LogOptions { disk, dir, group, storage, keys, secrets, memory, .. } = options.clone();
+        Arc::new(LogLocation { disk, dir, group, storage, keys, secrets, memory })
     }
 
     /// Keeps the checksums of different groups apart, so that no file is taken for another group's.

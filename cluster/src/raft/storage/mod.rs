@@ -48,6 +48,7 @@ use std::time::Duration;
 
 use jetstream::config::StorageType;
 use jetstream::disk::{DiskJob, MAX_JOB_BYTES, SharedDisk};
+use jetstream::memory_budget::MemoryBudget;
 use jetstream::metadata::Metadata;
 use jetstream::shard::{Keys, Secrets};
 use jetstream::store::error::{StoreError, StoreResult};
@@ -97,6 +98,8 @@ pub struct LogOptions {
     /// Whether the group has run with this member before, so that an empty directory means a loss.
     /// Where nobody can tell (`_meta_`): `true`.
     pub was_member: bool,
+    /// The budget for what the log caches.
+    pub memory: MemoryBudget,
 }
 
 impl fmt::Debug for LogOptions {
@@ -361,6 +364,13 @@ impl GroupLog {
         events
     }
 
+    /// Frees what the log caches, unless a job has its files.
+    pub fn release_memory(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.release_memory();
+        }
+    }
+
     /// The store of the entries as of the last job, for monitoring.
     pub fn state(&self) -> &StreamState {
         &self.state
@@ -483,6 +493,10 @@ impl LogJob {
 
         if let Some(write) = self.through {
             self.events.push(LogEvent::Synced(write));
+        }
+        // A busy log is in a job whenever a round of the budget looks for it.
+        if self.files.is_memory_tight() {
+            self.files.release_memory();
         }
         for read in std::mem::take(&mut self.reads) {
             let found = self.files.read(&read, self.now);

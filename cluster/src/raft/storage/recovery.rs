@@ -72,6 +72,7 @@ impl StoredLogs {
                     secrets: self.secrets.clone(),
                     bootstrap: None,
                     was_member: false,
+                    memory: Default::default(),
                 });
             }
         }

@@ -62,6 +62,7 @@ pub(super) fn options(disk: &SimDisk, group: &str) -> LogOptions {
         secrets: secrets(),
         bootstrap: Some(members()),
         was_member: false,
+        memory: Default::default(),
     }
 }
 

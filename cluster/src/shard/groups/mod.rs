@@ -30,8 +30,10 @@ use bytes::Bytes;
 use failed_logs::FailedLogs;
 use jetstream::config::StorageType;
 use jetstream::disk::SharedDisk;
+use jetstream::memory_budget::{MemoryBudget, Purpose};
 use jetstream::shard::{GroupId, Host, Level, ParallelFor, Target};
 use jetstream::store::error::StoreError;
+use jetstream::util::meter::Charge;
 use jetstream::util::time::Timestamp;
 use job::{GroupWork, Opening};
 use parking_lot::Mutex;
@@ -48,6 +50,9 @@ use xxhash_rust::xxh64::xxh64;
 /// Bytes of entries that wait for the disk from which on a follower drops new ones and a leader
 /// proposes none. Both go on when the log has written them.
 const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
+/// The bytes of unwritten entries, and of unapplied entries, that a group may keep while the entries
+/// of all groups exceed the memory budget.
+const MAX_BYTES_OVER_BUDGET: usize = 512 << 10;
 /// Bytes of a catch-up that one job writes to a log. The rest of the budget is for the stores.
 const MAX_REFILL_BYTES: usize = super::write_budget::MAX_BYTES / 2;
 /// Bytes that are read from a log at once.
@@ -94,6 +99,8 @@ struct Group {
     unapplied: Unapplied,
     /// Bytes of entries that no job of the log has taken yet.
     unwritten_bytes: usize,
+    /// The unapplied and the unwritten entries in the memory budget.
+    memory: Charge,
     /// Those entries have piled up in a catch-up, so they are written within the [`WriteBudget`].
     refills: bool,
     /// The budget for the log's running job, or else for its next one.
@@ -125,6 +132,21 @@ impl Group {
     /// Whether its catch-ups count in the [`WriteBudget`]. No stream may delay the meta group.
     fn uses_budget(&self) -> bool {
         self.origin.0.managed && self.origin.1.storage == StorageType::File
+    }
+
+    /// Whether the entries of all groups alone exceed the memory budget.
+    fn is_over_budget(&self) -> bool {
+        let memory = &self.origin.1.memory;
+        memory.used_for(Purpose::RaftEntries) > memory.limit()
+    }
+
+    /// Charges the memory budget for the group's entries. The unapplied and the unwritten entries
+    /// are both the end of the log, and share their memory.
+    fn count_memory(&mut self) {
+        if self.unapplied.bytes() > MAX_BYTES_OVER_BUDGET && self.is_over_budget() {
+            self.unapplied.shrink_to(MAX_BYTES_OVER_BUDGET);
+        }
+        self.memory.set_rounded(self.unapplied.bytes().max(self.unwritten_bytes) as u64);
     }
 
     /// Makes `partners` agree with the engine. Returns whether that has changed anything.
@@ -189,6 +211,8 @@ pub(crate) struct Groups {
     /// The servers whose messages are ignored.
     refused_servers: BTreeSet<PeerId>,
     cluster_id: Option<ClusterId>,
+    /// The last round of the memory budget in which the logs have released their caches.
+    memory_round: u64,
 }
 
 /// Whether none of the `go_servers` is, or is about to be, in a group that has the `config` and so
@@ -280,6 +304,7 @@ impl Groups {
             log_deadline: None,
             unapplied,
             unwritten_bytes: 0,
+            memory: options.memory.charge(Purpose::RaftEntries),
             refills: false,
             reservation: None,
             origin: Box::new((config, options)),
@@ -480,7 +505,25 @@ impl Groups {
 
     /// Whether a group's log is too far behind to take more entries.
     pub(crate) fn is_congested(&self, id: GroupId) -> bool {
-        self.groups.get(&id).is_some_and(|group| group.unwritten_bytes > MAX_UNWRITTEN_BYTES)
+        self.groups.get(&id).is_some_and(|group| {
+            group.unwritten_bytes > MAX_UNWRITTEN_BYTES
+                || (group.unwritten_bytes > MAX_BYTES_OVER_BUDGET && group.is_over_budget())
+        })
+    }
+
+    /// Frees the caches of the open logs, once in each round of the memory budget.
+    pub(crate) fn release_memory(&mut self, memory: &MemoryBudget) {
+        let round = memory.rounds();
+        if std::mem::replace(&mut self.memory_round, round) == round {
+            return;
+        }
+        // A log without a deadline has closed its store.
+        for (_, id) in &self.logs_due {
+            if let Some(group) = self.groups.get_mut(id) {
+                group.log.release_memory();
+            }
+        }
+        memory.record_release();
     }
 
     /// The last applied entry of a group and the entries up to it, if a snapshot of its owner can
@@ -603,6 +646,7 @@ impl Groups {
     pub(crate) fn take_committed(&mut self, id: GroupId) -> Option<Arc<Record>> {
         let group = self.groups.get_mut(&id)?;
         let record = group.unapplied.take();
+        group.count_memory();
         if record.is_none() {
             self.ready.remove(&id);
             if let Some((from, through)) = group.unapplied.missing().filter(|_| !group.reads) {
@@ -836,6 +880,7 @@ impl Groups {
                 group.is_out = true;
                 group.unwritten_bytes = group.log.part_bytes(usize::MAX);
                 group.refills = group.unwritten_bytes > 0;
+                group.count_memory();
             } else {
                 group.reservation = None;
                 group.refills = false;
@@ -967,6 +1012,7 @@ impl Groups {
             group.unwritten_bytes += group.unapplied.record(&write);
             group.log.write(write);
         }
+        group.count_memory();
         for read in reads {
             group.log.read(read);
         }

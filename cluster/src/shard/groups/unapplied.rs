@@ -67,7 +67,7 @@ impl Unapplied {
                     self.newest_bytes = 0;
                 }
                 let size = record.weight();
-                while self.newest_bytes > KEPT_BYTES && self.pop_oldest().is_some() {}
+                self.shrink_to(KEPT_BYTES);
                 self.newest_bytes += size;
                 self.newest.push_back(record.clone());
                 return size;
@@ -86,6 +86,16 @@ impl Unapplied {
             _ => {}
         }
         0
+    }
+
+    /// The bytes of the newest entries.
+    pub(super) fn bytes(&self) -> usize {
+        self.newest_bytes
+    }
+
+    /// Leaves the oldest entries to the log, until at most `bytes` are in memory.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        while self.newest_bytes > bytes && self.pop_oldest().is_some() {}
     }
 
     fn pop_oldest(&mut self) -> Option<Arc<Record>> {

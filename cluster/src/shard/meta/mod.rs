@@ -104,6 +104,7 @@ impl ClusterState {
             bootstrap: Some(self.foreign_peers.merge.first_members(cx)),
             // An empty directory may be a new server or a lost disk.
             was_member: true,
+            memory: cx.engine.settings().memory_budget.clone(),
         };
 
         let mut config = Config::new(cx.own, xxh64(NAME.as_bytes(), 0), cx.random.next());

@@ -612,6 +612,7 @@ fn open_group(
         secrets: cx.engine.files().secrets().clone(),
         bootstrap: Some(PeerState::expecting(members, &group.peers)),
         was_member: is_starting,
+        memory: cx.engine.settings().memory_budget.clone(),
     };
 
     let hash = xxh64(group.name.as_bytes(), 0);

@@ -35,6 +35,7 @@ pub(crate) fn log_options(name: &str) -> LogOptions {
         secrets: Arc::new(|| Box::new(Zeros)),
         bootstrap: Some(PeerState::expecting(1, &[PeerId([1; 8])])),
         was_member: false,
+        memory: Default::default(),
     }
 }
 

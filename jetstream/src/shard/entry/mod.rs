@@ -482,6 +482,11 @@ impl StreamEntries {
         self.entries.values().map(Box::as_ref)
     }
 
+    /// The entries in no order, which must not affect any output.
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut StreamEntry> {
+        self.entries.values_mut().map(Box::as_mut)
+    }
+
     pub(super) fn insert(&mut self, entry: StreamEntry) {
         self.entries.insert(entry.id, Box::new(entry));
     }

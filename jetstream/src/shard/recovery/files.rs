@@ -259,6 +259,7 @@ impl Files {
     fn options(&self, account: &str, dir: PathBuf, created: DateTime) -> FileStoreOptions {
         let mut options = FileStoreOptions::new(self.disk.clone(), dir, created, (self.secrets)());
         options.encryption = self.settings.encryption(account);
+        options.memory = self.settings.memory_budget.clone();
         options.age_rule = self.age_rule;
         options.parallel_for =
             if self.is_serving { on_half(&self.parallel_for) } else { self.parallel_for.clone() };

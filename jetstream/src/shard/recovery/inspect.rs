@@ -6,6 +6,7 @@ use super::files::{Files, Unusable, name_of, open_consumer, repaired};
 use crate::config::{ConsumerMeta, StorageType, StreamConfig, StreamMeta};
 use crate::consumer::store::state::ConsumerState;
 use crate::disk::{Disk, OverlayDisk, remove_dir_if_exists};
+use crate::memory_budget::MemoryBudget;
 use crate::shard::assets::staging::FileStaging;
 use crate::shard::{Keys, SavedTail, Secrets, Settings};
 use crate::store::Store;
@@ -21,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The store is read from one end to the other, so it needs little more than one block.
-const CACHE_BYTES: usize = 2 << 20;
+const CACHE_BYTES: u64 = 8 << 20;
 
 /// The directory of a stream, for reading.
 pub struct StreamFiles {
@@ -95,7 +96,7 @@ impl StreamFiles {
         let random = self.files.secrets()();
         let mut options = FileStoreOptions::new(self.disk.layer(), &self.dir, meta.created, random);
         options.encryption = self.files.settings().encryption(&self.account);
-        options.cache_bytes = CACHE_BYTES;
+        options.memory = MemoryBudget::new(CACHE_BYTES);
         let timeless = StreamConfig {
             max_age: 0,
             allow_msg_ttl: false,

@@ -291,6 +291,7 @@ impl FileStore {
         if block.append(record, self.cache.spare_tails()).is_none() {
             return Err(StoreError::MessageTooLarge);
         }
+        self.cache.record_append(block);
         if block.pending() >= 2 * FLUSH_THRESHOLD {
             // The record is buffered regardless and must be accounted for. The next call reports
             // the error.

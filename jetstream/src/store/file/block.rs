@@ -49,39 +49,74 @@ const SKETCHES_FOR_A_RECORD: usize = 32;
 const TAIL_CAPACITY: usize = super::FLUSH_THRESHOLD as usize + (16 << 10);
 /// Tails that are kept for blocks to come: those of one block of the largest size.
 const SPARE_TAILS: usize = super::MAX_BLOCK_SIZE as usize / super::FLUSH_THRESHOLD as usize;
+/// The capacity of the first tail after a pause. A server may have thousands of quiet streams.
+const FIRST_TAIL_CAPACITY: usize = 4 << 10;
 
-/// Buffers of evicted and dropped blocks, reused for new records because fresh memory costs more
-/// than writing to it.
+/// The source of a store's tails. Buffers of evicted and dropped blocks are reused for new records,
+/// because fresh memory costs more than writing to it.
 #[derive(Debug, Default)]
-pub(super) struct SpareTails(Vec<BytesMut>);
+pub(super) struct SpareTails {
+    tails: Vec<BytesMut>,
+    /// The capacity of the last new tail. The next tail doubles it, up to [`TAIL_CAPACITY`].
+    last_capacity: usize,
+    /// A tail was taken since the last call of [`SpareTails::take_change`].
+    has_changed: bool,
+}
 
 impl SpareTails {
     fn take(&mut self, len: usize) -> BytesMut {
-        match self.0.pop() {
-            Some(tail) if len <= TAIL_CAPACITY => tail,
-            _ => BytesMut::with_capacity(TAIL_CAPACITY.max(len)),
+        self.has_changed = true;
+        if len <= TAIL_CAPACITY
+            && let Some(tail) = self.tails.pop()
+        {
+            self.last_capacity = TAIL_CAPACITY;
+            return tail;
         }
+        let capacity = (2 * self.last_capacity).max(len).clamp(FIRST_TAIL_CAPACITY, TAIL_CAPACITY);
+        self.last_capacity = capacity;
+        BytesMut::with_capacity(capacity.max(len))
+    }
+
+    /// Whether the last tail was smaller than a busy stream's.
+    fn is_growing(&self) -> bool {
+        self.last_capacity < TAIL_CAPACITY
+    }
+
+    /// Whether a tail was taken since the last call.
+    pub(super) fn take_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
+    }
+
+    /// The bytes of the spare buffers.
+    pub(super) fn memory(&self) -> usize {
+        self.tails.len() * TAIL_CAPACITY
     }
 
     /// Keeps the memory of a segment, if nobody reads it any more and it has the size of a tail.
     fn keep(&mut self, segment: Bytes) {
-        if self.0.len() < SPARE_TAILS
+        if self.tails.len() < SPARE_TAILS
             && let Ok(mut tail) = segment.try_into_mut()
         {
             tail.clear();
             if tail.try_reclaim(TAIL_CAPACITY) && tail.capacity() <= 2 * TAIL_CAPACITY {
-                self.0.push(tail);
+                self.tails.push(tail);
             }
         }
     }
 
+    /// Frees the spare buffers.
+    pub(super) fn free(&mut self) {
+        self.tails = Vec::new();
+    }
+
+    /// Frees the spare buffers, and starts again with a small tail.
     pub(super) fn clear(&mut self) {
-        self.0 = Vec::new();
+        *self = SpareTails::default();
     }
 
     #[cfg(test)]
     pub(super) fn count(&self) -> usize {
-        self.0.len()
+        self.tails.len()
     }
 }
 
@@ -399,6 +434,19 @@ impl Block {
         }
     }
 
+    /// Frees the loaded bytes, except the records that begin in the last `bytes`. A reader that
+    /// follows the writer needs those records next. Does nothing if records wait to be written.
+    pub(super) fn keep_newest(&mut self, bytes: usize) {
+        if self.pending() == 0 && self.loaded.as_mut().is_some_and(|it| !it.keep_newest(bytes)) {
+            self.loaded = None;
+        }
+    }
+
+    /// The bytes of memory that its records take, without any index.
+    pub(super) fn content_bytes(&self) -> usize {
+        self.loaded.as_ref().map_or(0, |loaded| loaded.content_bytes())
+    }
+
     /// As [`Block::unload`]; memory that records were appended to is used again.
     pub(super) fn recycle(&mut self, spare: &mut SpareTails) {
         self.table = None;
@@ -557,11 +605,42 @@ impl Loaded {
         self.start = 0;
     }
 
+    fn content_bytes(&self) -> usize {
+        let Content { segments, tail, tail_start } = &self.content;
+        let list = segments.capacity() * size_of::<(usize, Bytes)>();
+        tail_start.saturating_sub(self.start) + tail.capacity() + list
+    }
+
+    /// See [`Block::keep_newest`]. Returns `false` if no record is left.
+    fn keep_newest(&mut self, bytes: usize) -> bool {
+        self.seal_tail();
+        let end = self.content.tail_start;
+        let from = end.saturating_sub(bytes);
+        let mut records = self.offsets.iter().filter(|it| **it != NO_RECORD).map(|it| *it as usize);
+        let start =
+            if from <= self.start { Some(self.start) } else { records.find(|it| *it >= from) };
+        let Some(start) = start.filter(|start| *start < end) else { return false };
+
+        // A slice would keep its whole buffer allocated.
+        let mut kept = Vec::with_capacity(end - start);
+        for (at, segment) in self.segments_from(start) {
+            kept.extend_from_slice(&segment[start.saturating_sub(at)..]);
+        }
+        if kept.len() != end - start {
+            // The file of a damaged block was shorter than its records.
+            return false;
+        }
+        self.content.segments = vec![(start, kept.into())];
+        self.content.tail = BytesMut::new();
+        self.drop_written(start);
+        self.offsets.shrink_to_fit();
+        true
+    }
+
     fn memory(&self) -> usize {
-        let held: usize = self.content.segments.iter().map(|(_, bytes)| bytes.len()).sum();
         let index = self.subjects.as_ref().map_or(0, SubjectIndex::memory);
         let sketches = self.sketches.as_ref().map_or(0, Vec::capacity);
-        held + self.content.tail.capacity() + (self.offsets.capacity() + sketches) * 4 + index
+        self.content_bytes() + (self.offsets.capacity() + sketches) * 4 + index
     }
 
     fn append(
@@ -573,9 +652,14 @@ impl Loaded {
     ) -> Option<(u32, Checksum)> {
         let len = usize::try_from(len).ok()?;
         if self.content.tail.capacity() - self.content.tail.len() < len {
-            // A new tail instead of a longer one: growing would copy what is there.
-            self.seal_tail();
-            self.content.tail = spare.take(len);
+            // A small tail moves, so that a flush still needs one write. A full-sized tail is
+            // sealed instead, because a busy stream must not copy its records.
+            if !spare.is_growing() || self.content.tail.len() + len > TAIL_CAPACITY {
+                self.seal_tail();
+            }
+            let mut tail = spare.take(self.content.tail.len() + len);
+            tail.extend_from_slice(&self.content.tail);
+            self.content.tail = tail;
         }
         let offset = self.content.tail_start + self.content.tail.len();
         let checksum = record.encode(&mut self.content.tail, hash)?;

@@ -101,6 +101,7 @@ use self::files::Paths;
 use self::record::NamedHash;
 use crate::config::{StoreCompression, StreamConfig};
 use crate::disk::SharedDisk;
+use crate::memory_budget::MemoryBudget;
 use crate::store::age::AgeRule;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::read_budget::{COST_OF_VISIT, MAX_VISITED, ReadMeter};
@@ -116,8 +117,6 @@ pub use self::raft_log::SuspendedLog;
 
 /// The largest block size that is accepted, in bytes.
 pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
-/// The default for `cache_bytes`: a stream up to this size may stay fully loaded.
-pub const DEFAULT_CACHE_BYTES: usize = 64 << 20;
 /// How long a loaded block stays without being read.
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
 /// The default for `summaries_from`. A smaller stream is quickly read, and its blocks mostly go soon.
@@ -136,10 +135,9 @@ pub struct FileStoreOptions {
     /// Bytes of a message block; 0 for the default of the stream's configuration. At most
     /// [`MAX_BLOCK_SIZE`].
     pub block_size: u64,
-    /// A stream up to this many bytes may stay fully loaded. A larger one keeps a fourth of this,
-    /// and up to eight times this while readers reload evicted blocks. One block is always kept,
-    /// even if it is larger.
-    pub cache_bytes: usize,
+    /// The budget for loaded blocks, buffers, read windows and indexes. By default the store has a
+    /// budget of its own.
+    pub memory: MemoryBudget,
     /// How long a loaded block stays without being read.
     pub cache_expire: Duration,
     /// Encryption at rest; `None` for files in the clear.
@@ -197,7 +195,7 @@ impl FileStoreOptions {
             is_log: false,
             synced_through: None,
             age_rule: AgeRule::Remove,
-            cache_bytes: DEFAULT_CACHE_BYTES,
+            memory: MemoryBudget::default(),
             cache_expire: DEFAULT_CACHE_EXPIRE,
             encryption: None,
             created,

@@ -111,6 +111,19 @@ impl Windows {
         self.0.retain(|window| window.block != block);
     }
 
+    /// The bytes of memory that the windows take.
+    pub(super) fn memory(&self) -> usize {
+        let memory = |it: &Window| it.bytes.len() + it.records.capacity() * size_of::<(u64, u32)>();
+        self.0.iter().map(memory).sum()
+    }
+
+    /// Drops the windows that were not used for longest, until the rest take at most `bytes`.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        while self.memory() > bytes {
+            self.0.pop();
+        }
+    }
+
     /// Drops all windows.
     pub(super) fn clear(&mut self) {
         self.0.clear();

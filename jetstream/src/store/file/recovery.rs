@@ -133,7 +133,7 @@ impl FileStore {
             is_log: options.is_log,
             key: None,
             block_size,
-            cache: BlockCache::new(options.cache_bytes, options.cache_expire),
+            cache: BlockCache::within(options.memory, options.cache_expire, options.is_log),
             meter: ReadMeter::default(),
             last_position: Default::default(),
             unreadable: None,
@@ -638,8 +638,10 @@ impl FileStore {
     /// Releases the caches and file handles of a freshly opened store, and arms its timers.
     fn rest(&mut self, now: Timestamp) {
         let last = self.blocks.len().saturating_sub(1);
+        // No round reaches a store before its stream runs, and a start opens all stores first.
+        let is_tight = self.cache.budget().is_tight();
         for (position, block) in self.blocks.iter_mut().enumerate() {
-            if position < last {
+            if position < last || is_tight {
                 block.unload();
             }
             // A server may have more streams than it may have open files.
@@ -647,6 +649,7 @@ impl FileStore {
         }
         self.cache.forget_windows();
         self.stop_caching_summaries();
+        self.cache.count(&self.blocks);
 
         self.expiry.disarm();
         self.arm_after_open(now);

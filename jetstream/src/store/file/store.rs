@@ -148,6 +148,14 @@ impl Store for FileStore {
         let _ = self.check_open().and_then(|()| self.load_for(access));
     }
 
+    fn eviction_rank(&mut self, now: Timestamp) -> Option<u64> {
+        self.cache.rank(now.nanos())
+    }
+
+    fn release_memory(&mut self) {
+        self.release_for_round();
+    }
+
     fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>> {
         self.load_message(sequence.get())
     }
@@ -568,5 +576,6 @@ impl FileStore {
             block.file = None;
             block.loaded = None;
         }
+        self.cache.count(&self.blocks);
     }
 }

@@ -51,6 +51,8 @@ pub struct JetStreamOptions {
     pub max_catchup_rate: Option<usize>,
     /// `max_working_memory`: the limit of each account in bytes. The Go server does not have it.
     pub max_working_memory: Option<u64>,
+    /// `max_cache_memory`: the server's budget for caches in bytes. The Go server does not have it.
+    pub max_cache_memory: Option<u64>,
     /// `max_buffered_size` in bytes; zero takes the default of 128 MiB.
     pub max_buffered_size: i64,
     /// `max_buffered_msgs`; zero takes the default of 100,000.
@@ -273,11 +275,15 @@ impl Loader<'_> {
                     jetstream.max_catchup_rate =
                         Some(rate.map_err(|_| not_absolute(key, value, ""))?);
                 }
-                "max_working_memory" => {
+                "max_working_memory" | "max_cache_memory" => {
                     self.extension(key, value);
                     let bytes = u64::try_from(size(&name, value)?).ok().filter(|bytes| *bytes > 0);
-                    jetstream.max_working_memory =
-                        Some(bytes.ok_or_else(|| not_absolute(key, value, " above 0"))?);
+                    let bytes = Some(bytes.ok_or_else(|| not_absolute(key, value, " above 0"))?);
+                    if name == "max_cache_memory" {
+                        jetstream.max_cache_memory = bytes;
+                    } else {
+                        jetstream.max_working_memory = bytes;
+                    }
                 }
                 "max_buffered_size" => jetstream.max_buffered_size = size(&name, value)?,
                 "max_buffered_msgs" => jetstream.max_buffered_messages = count(key, value)?,

@@ -8,6 +8,7 @@ use crate::connections::mqtt::names::SESSIONS;
 use crate::services::monitor::jetstream::{free_disk, running};
 use crate::services::monitor::jsz::{JszOptions, RequestedDetails, account_details, jsz};
 use crate::services::server::ServerServices;
+use jetstream::memory_budget::MemoryReport;
 use serde_json::Value;
 use std::time::SystemTime;
 
@@ -125,11 +126,12 @@ pub(super) fn all(figures: &mut Scrape, server: &ServerServices, consumers: bool
     }
 
     let Some(handle) = running(server) else { return };
+    // Without the labels of the meta leader, which would end the series at each election.
+    let own = [("server_id", name), ("server_name", name)];
     if let Some(bytes) = free_disk(&handle) {
-        // Without the labels of the meta leader, which would end the series at each election.
-        let labels = labelled(&[("server_id", name), ("server_name", name)]);
-        families.gauge(PREFIX, "server_disk_free_bytes", &labels, bytes);
+        families.gauge(PREFIX, "server_disk_free_bytes", &labelled(&own), bytes);
     }
+    cache_memory(families, &handle.settings().memory_budget.report(), &own);
     if let Some(meta) = &meta {
         super::raft::all(families, &handle, meta, name, consumers);
     }
@@ -161,6 +163,16 @@ pub(super) fn all(figures: &mut Scrape, server: &ServerServices, consumers: bool
         for detail in list(&account, "stream_detail") {
             stream(families, detail, &labels, name, &mut consumers_left);
         }
+    }
+}
+
+fn cache_memory(families: &mut Families, report: &MemoryReport, server: &Labels<'_>) {
+    let labels = labelled(server);
+    families.gauge(PREFIX, "server_cache_memory_limit_bytes", &labels, report.limit);
+    families.counter(PREFIX, "server_cache_evictions", &labels, report.evictions);
+    for (name, bytes) in &report.uses {
+        let shown = labelled(&sorted(server, &[("use", *name)]));
+        families.gauge(PREFIX, "server_cache_memory_bytes", &shown, *bytes);
     }
 }
 

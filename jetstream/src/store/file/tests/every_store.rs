@@ -29,7 +29,7 @@ fn on_every_form(behaviour: fn(Maker<'_>)) {
                         Box::new(TestRandom(5)),
                     );
                     options.block_size = block_size;
-                    options.cache_bytes = cache_bytes;
+                    options.memory = super::budget_for(cache_bytes);
                     options.encryption =
                         cipher.map(|cipher| EncryptionConfig::new("key", "$G", cipher));
                     Box::new(FileStore::open(options, config, START).unwrap())

@@ -13,6 +13,7 @@ mod faults;
 mod full_disk;
 mod large_buckets;
 mod many_subjects;
+mod memory_budget;
 mod model;
 mod ranges;
 mod recovery;
@@ -74,6 +75,11 @@ pub(super) fn filter(text: &str) -> SubjectFilter {
     SubjectFilter::new(text)
 }
 
+/// A budget in which a stream of `whole_bytes` may stay fully loaded.
+pub(super) fn budget_for(whole_bytes: usize) -> crate::memory_budget::MemoryBudget {
+    crate::memory_budget::MemoryBudget::new(whole_bytes as u64 * super::cache::WHOLE_STREAMS)
+}
+
 /// A stream on a simulated disk with a clock of its own.
 pub(super) struct Rig {
     pub disk: SimDisk,
@@ -81,6 +87,7 @@ pub(super) struct Rig {
     pub has_journal: bool,
     pub config: StreamConfig,
     pub block_size: u64,
+    /// See [`budget_for`].
     pub cache_bytes: usize,
     pub summaries_from: usize,
     pub encryption: Option<EncryptionConfig>,
@@ -108,7 +115,7 @@ impl Rig {
             has_journal: false,
             config,
             block_size: 0,
-            cache_bytes: super::DEFAULT_CACHE_BYTES,
+            cache_bytes: super::cache::MAX_WHOLE_BYTES,
             summaries_from: super::DEFAULT_SUMMARIES_FROM,
             encryption: None,
             now: 1_700_000_000_000_000_000,
@@ -194,7 +201,7 @@ impl Rig {
         let mut options =
             FileStoreOptions::new(disk, Rig::dir(), created, Box::new(TestRandom(99)));
         options.block_size = self.block_size;
-        options.cache_bytes = self.cache_bytes;
+        options.memory = budget_for(self.cache_bytes);
         options.summaries_from = self.summaries_from;
         options.encryption = self.encryption.clone();
         options

@@ -500,6 +500,28 @@ fn store_behaves_like_its_model() {
 }
 
 #[test]
+fn store_that_releases_its_memory_behaves_like_its_model() {
+    for seed in seeds(SEEDS / 2, &[]) {
+        let mut rig = rig_for(seed);
+        let mut random = TestRandom(seed);
+        let mut model = Model::default();
+        let mut history = History::new(&model, true);
+        for number in 1..=STEPS {
+            let context = format!("seed {seed} step {number}");
+            assert!(step(&mut rig, &mut model, &mut history, &mut random).is_ok(), "{context}");
+            rig.store().release_to(random.below(3) * random.below(400), None);
+            // A check loads the blocks again, so most steps must do without.
+            if number.is_multiple_of(6) {
+                check_live(&mut rig, &model, &context);
+            }
+        }
+        rig.store().sync().unwrap();
+        rig.lose_index();
+        check_live(&mut rig, &model, &format!("seed {seed} without index"));
+    }
+}
+
+#[test]
 fn store_of_a_go_server_behaves_like_its_model() {
     for seed in seeds(SEEDS / 2, &[]) {
         let mut rig = rig_for(seed);

@@ -1,0 +1,111 @@
+//! What a store charges to the server's memory budget, and what it gives back in a round.
+
+use super::*;
+use crate::memory_budget::{MemoryBudget, Purpose};
+
+const BLOCK_BYTES: u64 = 1 << 20;
+
+fn budget(rig: &mut Rig) -> MemoryBudget {
+    rig.store().cache.budget().clone()
+}
+
+fn fill(rig: &mut Rig, count: u64) {
+    for _ in 0..count {
+        let number = rig.store().totals.last.seq + 1;
+        rig.put("foo", &format!("{number:0>10000}"));
+    }
+}
+
+fn assert_readable(rig: &mut Rig, number: u64) {
+    let message = rig.store().load(seq(number)).unwrap().unwrap();
+    assert_eq!(message.payload(), format!("{number:0>10000}").as_bytes());
+}
+
+#[test]
+fn each_purpose_is_charged_until_the_stream_is_idle() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    fill(&mut rig, 250);
+    rig.store().sync().unwrap();
+    let memory = budget(&mut rig);
+    let closed = 2 * BLOCK_BYTES;
+    assert!(memory.used_for(Purpose::Blocks).abs_diff(closed) < closed / 4, "{memory:?}");
+    assert!((400_000..800_000).contains(&memory.used_for(Purpose::WriteBuffers)), "{memory:?}");
+    assert!(memory.used_for(Purpose::BlockIndexes) > 0);
+
+    rig.tick_after(11.0);
+    assert_eq!(memory.used(), 0);
+    (1..=3).for_each(|number| assert_readable(&mut rig, number));
+    assert!(memory.used_for(Purpose::ReadWindows) >= 256 << 10, "{memory:?}");
+    rig.close_roughly();
+    assert_eq!(memory.used(), 0);
+}
+
+/// Each stream had a buffer of 272 KiB from its first message on.
+#[test]
+fn a_quiet_stream_has_a_small_buffer_and_a_flush_is_one_write() {
+    let mut rig = Rig::new();
+    rig.put("foo", "x");
+    rig.store().sync().unwrap();
+    assert!((1..8 << 10).contains(&budget(&mut rig).used()));
+
+    let calls = [1, 20].map(|count| {
+        fill(&mut rig, count);
+        let before = rig.disk.calls();
+        rig.store().flush().unwrap();
+        rig.disk.calls() - before
+    });
+    assert_eq!(calls[0], calls[1]);
+}
+
+#[test]
+fn a_release_writes_buffered_records_and_keeps_the_newest() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    fill(&mut rig, 200);
+    assert!(rig.store().blocks.back().unwrap().pending() > 0);
+
+    rig.store().release_to(100_000, None);
+    rig.store().check_invariants();
+    assert!((30_000..=100_000).contains(&budget(&mut rig).used()));
+    let last = rig.store().blocks.back().unwrap();
+    assert!(last.record_bytes(200).is_some() && last.record_bytes(190).is_none());
+
+    fill(&mut rig, 1);
+    (1..=201).rev().for_each(|number| assert_readable(&mut rig, number));
+}
+
+#[test]
+fn records_that_cannot_be_written_stay_in_memory() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    fill(&mut rig, 3);
+    rig.disk.set_fault(rig.disk.calls(), crate::disk::Fault::FailFromNow);
+    rig.store().release_to(0, None);
+    rig.store().check_invariants();
+    assert!(budget(&mut rig).used() >= 30_000);
+    assert!(rig.store().sync().is_err());
+}
+
+#[test]
+fn a_block_that_was_loaded_for_a_reader_survives_one_round() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    rig.cache_bytes = 1 << 10;
+    fill(&mut rig, 150);
+    rig.reopen();
+    rig.unload();
+    rig.store().load_block(0).unwrap();
+
+    for expected in [vec![1], vec![]] {
+        let now = rig.time();
+        assert!(rig.store().eviction_rank(now) > Some(0));
+        rig.store().release_memory();
+        assert_eq!(rig.loaded(), expected);
+    }
+}
+
+#[test]
+fn a_store_that_is_opened_under_pressure_keeps_no_block() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    fill(&mut rig, 50);
+    rig.cache_bytes = 1 << 10;
+    rig.lose_index();
+    assert_eq!((rig.loaded(), budget(&mut rig).used()), (vec![], 0));
+}

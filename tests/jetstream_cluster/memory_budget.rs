@@ -1,0 +1,96 @@
+//! The memory of real servers follows the formula of docs/sizing.md.
+
+use crate::harness::{Cluster, Layout};
+use serde_json::json;
+use support::Server;
+
+const MIB: u64 = 1 << 20;
+const BUDGET: u64 = 16 * MIB;
+const STREAMS: u64 = 40;
+/// Each stream gets 4 MiB, so that all streams together are ten times the budget.
+const MESSAGES: u64 = 64;
+const MESSAGE_BYTES: usize = 64 << 10;
+
+/// The terms of the formula, besides the process itself.
+const BUDGET_TIMES: u64 = 2;
+const STREAM_BYTES: u64 = 128 << 10;
+const SHARD_BYTES: u64 = 24 * MIB;
+const SHARDS: u64 = 2;
+
+fn assert_within_formula(replicas: usize) {
+    let jetstream = format!("max_cache_memory: {BUDGET}, shards: {SHARDS}");
+    let mut cluster = Cluster::plan(Layout { jetstream, ..Layout::of(replicas) });
+    if replicas == 1 {
+        cluster.nodes[0].is_clustered = false;
+        cluster.launch(0);
+    } else {
+        cluster.start_all();
+    }
+    let process = Vec::from_iter((0..replicas).map(|n| cluster[n].peak_resident_bytes()));
+
+    let mut client = cluster.client(0);
+    let names = Vec::from_iter((0..STREAMS).map(|n| format!("S{n}")));
+    for name in &names {
+        client.create_stream(json!({ "name": name, "num_replicas": replicas }));
+    }
+    let payload = "x".repeat(MESSAGE_BYTES);
+    for _ in 0..MESSAGES {
+        names.iter().for_each(|name| _ = client.publish(name, &payload));
+    }
+    for name in &names {
+        let found = client.api_ok(&format!("STREAM.MSG.GET.{name}"), json!({ "seq": 1 }));
+        assert_eq!(found["message"]["subject"], name.as_str());
+        client.wait_for_messages(name, MESSAGES);
+    }
+
+    let formula = BUDGET_TIMES * BUDGET + STREAMS * STREAM_BYTES + SHARDS * SHARD_BYTES;
+    for (n, process) in process.into_iter().enumerate() {
+        let grown = cluster[n].peak_resident_bytes() - process;
+        println!("server {n} has grown by {} of {} MiB", grown / MIB, formula / MIB);
+        assert!(grown < formula, "server {n} has grown by {grown} bytes");
+
+        let report = &cluster[n].monitor("/varz")["cache_memory"];
+        assert_eq!(report["limit"], BUDGET);
+        assert!(report["evictions"].as_u64() > Some(0), "{report}");
+        assert!(report["uses"]["write_buffers"].is_u64(), "{report}");
+    }
+}
+
+#[test]
+fn a_single_server_keeps_to_the_formula() {
+    assert_within_formula(1);
+}
+
+#[test]
+fn each_server_of_a_cluster_keeps_to_the_formula() {
+    assert_within_formula(3);
+}
+
+#[test]
+fn the_budget_follows_gomemlimit_unless_it_is_configured() {
+    let cases = [
+        ("256MiB", "", Some(64 * MIB), false),
+        ("1MiB", "", Some(16 * MIB), false),
+        ("256MiB", "max_cache_memory: 100MB", Some(100 * MIB), true),
+        ("256MB", "", None, true),
+    ];
+    for (variable, option, limit, warns) in cases {
+        let store = tempfile::tempdir().expect("a directory");
+        let store = store.path().display();
+        let config =
+            format!("http: \"127.0.0.1:-1\"\njetstream {{ store_dir: \"{store}\"\n{option} }}");
+        let server = Server::start_with_variables(&[("GOMEMLIMIT", variable)], &config);
+        let is_warning = |line: &String| line.contains("`GOMEMLIMIT` has no effect");
+        assert_eq!(server.log_lines().iter().any(is_warning), warns, "{variable} {option}");
+
+        let Some(limit) = limit else { continue };
+        assert_eq!(server.monitor("/varz")["cache_memory"]["limit"], limit);
+        let metrics = server.monitor_text("/metrics");
+        let has = |start: &str, rest: &str| {
+            metrics.lines().any(|line| line.starts_with(start) && line.contains(rest))
+        };
+        assert!(has("jetstream_server_cache_memory_limit_bytes{", &format!(" {limit}")));
+        assert!(has("jetstream_server_cache_memory_bytes{", r#"use="raft_logs""#));
+        assert!(has("jetstream_server_cache_evictions_total{", " 0"));
+    }
+}
