@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::cache::BlockUse;
 use super::encryption::AssetKey;
-use super::index_db::IndexedSubjects;
+use super::index_search::BlockSearch;
 use super::message_table::{MessageTable, Outline};
 use super::point_read::Marks;
 use super::record::{
@@ -25,7 +25,6 @@ use super::record::{
 use super::scan::{ScanItem, scan_verified};
 use super::sketch::{self, Sketch, Wanted};
 use super::subject_index::{Slots, SubjectHash, SubjectIndex};
-use super::subject_sequences::SubjectSequences;
 use crate::disk::DiskFile;
 use crate::store::seqset::SequenceSet;
 use crate::util::work_counter;
@@ -128,28 +127,8 @@ pub(super) struct Block {
     /// The table of its summary, which is cached in place of `loaded` for work without payloads.
     pub table: Option<Box<MessageTable>>,
     pub usage: BlockUse,
-    /// The block's messages per subject, as they were last counted.
-    pub counted: Option<Counted>,
-    /// The sorted hashes of all its subjects, and maybe of removed ones, once a search has had to
-    /// pass the block.
-    pub subject_hashes: Option<Box<[SubjectHash]>>,
-    /// Where its subjects are, once a large bucket has searched the block.
-    pub subject_sequences: Option<SubjectSequences>,
+    pub search: BlockSearch,
 }
-
-/// How many messages of each subject a block had, so that the next consumer with a filter need not
-/// load it to count its pending messages.
-#[derive(Debug)]
-pub(super) struct Counted {
-    /// The block's message count and last sequence at that time. Any removal or append changes one
-    /// of them.
-    messages: u64,
-    last: u64,
-    subjects: Box<[(Box<[u8]>, u64)]>,
-}
-
-/// The maximum number of subjects whose counts are kept while a block is not loaded.
-const MAX_COUNTED: usize = 256;
 
 impl Block {
     /// Whether the file has bytes that are not durable.
@@ -184,9 +163,7 @@ impl Block {
             loaded: None,
             table: None,
             usage: BlockUse::default(),
-            counted: None,
-            subject_hashes: None,
-            subject_sequences: None,
+            search: BlockSearch::default(),
         }
     }
 
@@ -255,42 +232,6 @@ impl Block {
         bytes
     }
 
-    /// How many of its messages match, if the subjects are known from before.
-    pub(super) fn count_known(&self, matches: impl Fn(&[u8]) -> bool) -> Option<u64> {
-        let subjects = self.counts()?.subjects.iter();
-        Some(subjects.filter(|(subject, _)| matches(subject)).map(|(_, count)| count).sum())
-    }
-
-    fn counts(&self) -> Option<&Counted> {
-        let holds = (self.messages, self.last.seq);
-        self.counted.as_ref().filter(|counted| (counted.messages, counted.last) == holds)
-    }
-
-    /// Keeps the numbers of a loaded block's subjects, if they are few.
-    pub(super) fn record_counts(&mut self) {
-        if self.counts().is_some() {
-            return;
-        }
-        let Some(loaded) = &mut self.loaded else { return };
-        let count = loaded.count_subjects();
-        if count > MAX_COUNTED {
-            return;
-        }
-        let mut subjects = Vec::with_capacity(count);
-        loaded.visit_subjects(|subject, messages| subjects.push((subject.into(), messages)));
-        let subjects = subjects.into_boxed_slice();
-        self.counted = Some(Counted { messages: self.messages, last: self.last.seq, subjects });
-    }
-
-    /// Does [`Block::record_counts`] with the live subjects from the block's summary.
-    pub(super) fn record_listed_counts(&mut self, listed: &IndexedSubjects) {
-        if listed.len() <= MAX_COUNTED as u64 {
-            let subjects =
-                listed.iter().map(|it| (Box::<[u8]>::from(it.subject), it.total)).collect();
-            self.counted = Some(Counted { messages: self.messages, last: self.last.seq, subjects });
-        }
-    }
-
     /// Makes the block empty behind its last sequence.
     pub(super) fn set_empty(&mut self) {
         self.messages = 0;
@@ -304,9 +245,7 @@ impl Block {
         self.raw_len = content.len() as u64;
         self.written = self.raw_len;
         self.last_checksum = trailing_checksum(content).unwrap_or_default();
-        // Or the messages that compactions have dropped would use up the room for these.
-        self.subject_hashes = None;
-        self.subject_sequences = None;
+        self.search.reset();
     }
 
     /// Whether all bytes of the block are loaded.
@@ -366,8 +305,7 @@ impl Block {
         self.highest_seq = self.highest_seq.max(record.seq);
         if record.kind == RecordKind::Message {
             self.is_without_ids = false;
-            self.subject_hashes = None;
-            self.subject_sequences = None;
+            self.search.reset();
             loaded.put_slot(record.seq, offset);
             self.marks.record(offset, record.seq);
             let slot = loaded.slot_from(record.seq);
@@ -392,6 +330,7 @@ impl Block {
     /// Frees the loaded bytes, except those not written yet.
     pub(super) fn unload(&mut self) {
         self.table = None;
+        self.search.forget_matches();
         if self.pending() == 0 {
             self.loaded = None;
         } else if let Some(loaded) = &mut self.loaded {
@@ -402,6 +341,7 @@ impl Block {
     /// As [`Block::unload`]; memory that records were appended to is used again.
     pub(super) fn recycle(&mut self, spare: &mut SpareTails) {
         self.table = None;
+        self.search.forget_matches();
         if self.pending() > 0 {
             self.unload();
         } else if let Some(Loaded { content: Content { segments, tail, .. }, .. }) =
@@ -412,15 +352,16 @@ impl Block {
         }
     }
 
-    /// Whether any of its bytes, or its table, are in memory.
+    /// Whether any of its bytes, its table or matches of a search are in memory.
     pub(super) fn is_cached(&self) -> bool {
-        self.loaded.is_some() || self.table.is_some()
+        self.loaded.is_some() || self.table.is_some() || self.search.has_matches()
     }
 
-    /// Bytes of memory that the loaded form and the table take.
+    /// Bytes of memory that the loaded form, the table and the matches take.
     pub(super) fn loaded_bytes(&self) -> usize {
         self.loaded.as_ref().map_or(0, Loaded::memory)
             + self.table.as_deref().map_or(0, MessageTable::memory)
+            + self.search.match_bytes()
     }
 }
 

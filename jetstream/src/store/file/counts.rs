@@ -128,35 +128,23 @@ impl FileStore {
                     && meter.matches(filter, subject)
                     && (index == middle || subjects.find(subject).is_some_and(spans_middle))
             };
-        if start <= block.first.seq
-            && let Some(count) =
-                block.count_known(|subject| is_candidate(&self.meter, &self.subjects, subject))
-        {
-            return Ok(count);
-        }
-
-        let was_loaded = block.is_loaded();
-        self.meter.spend(block.raw_len / LOADED_DISCOUNT)?;
-        // A stream that can stay loaded serves the next consumer faster from its blocks.
-        if !was_loaded && start <= block.first.seq && !self.cache.fits(&self.blocks) {
-            self.meter.spend_slowly(0)?;
-            if let Some(listed) = self.listed_subjects(block) {
-                self.blocks[position].record_listed_counts(&listed);
-                let count: u64 = listed
-                    .iter()
-                    .filter(|it| is_candidate(&self.meter, &self.subjects, it.subject))
-                    .map(|it| it.total)
-                    .sum();
+        let (len, was_loaded) = (block.raw_len, block.is_loaded());
+        if !was_loaded {
+            let is_counted = |store: &FileStore, subject: &[u8]| {
+                is_candidate(&store.meter, &store.subjects, subject)
+            };
+            let counted = self.count_in_index(position, (filter, candidates), start, is_counted)?;
+            if let Some(count) = counted {
                 return Ok(count);
             }
         }
 
+        self.meter.spend(len / LOADED_DISCOUNT)?;
         self.load_for_index(position)?;
         let Some(block) = self.blocks.get_mut(position) else { return Ok(0) };
         if !was_loaded {
             block.usage.forget_reader();
         }
-        block.record_counts();
         let Some(loaded) = &mut block.loaded else { return Ok(0) };
 
         let mut count = 0;

@@ -1,12 +1,13 @@
 //! The last messages of many subjects.
 //!
 //! A search for each subject would load the same blocks again and again, once they exceed the
-//! cache. So all subjects share one backward pass, which reads a block or its table at most once.
+//! cache. So all subjects share one backward pass, which reads a block, its table or the pages of
+//! its index at most once.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::block::Block;
-use super::lookup::last_in_block;
+use super::lookup::{MAX_REQUESTED, last_in_block};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::{COST_OF_INDEX_LOOKUP, FileStore, SubjectInfo};
 use crate::store::error::{StoreError, StoreResult};
@@ -118,6 +119,8 @@ impl FileStore {
         // A stream that can stay loaded serves the next request faster from its blocks.
         if self.cache.fits(&self.blocks) {
             self.load_block(position)?;
+        } else if let Some(found) = self.lasts_in_index(position, max, unresolved)? {
+            return Ok(found);
         } else {
             self.load_outlines(position)?;
         }
@@ -137,6 +140,44 @@ impl FileStore {
             self.meter.spend(cost)?;
         }
         Ok(unresolved.scan(block, max))
+    }
+
+    /// Does [`FileStore::lasts_in_block`] by the block's index, if that is the cheapest way.
+    fn lasts_in_index(
+        &mut self,
+        position: usize,
+        max: u64,
+        unresolved: &mut Unresolved,
+    ) -> StoreResult<Option<Vec<Resolved>>> {
+        if self.blocks[position].is_loaded() || unresolved.reached.len() > MAX_REQUESTED {
+            return Ok(None);
+        }
+        let Some(index) = self.index_of(position)? else { return Ok(None) };
+
+        // Iterating takes time in proportion to the capacity.
+        unresolved.reached.shrink_to_fit();
+        let subjects = &unresolved.reached;
+        self.meter.spend(subjects.len() as u64 * COST_OF_INDEX_LOOKUP)?;
+        let pages = subjects.keys().filter_map(|subject| index.page_of(subject)).collect();
+        let found = self.read_index(position, &index, |reader| {
+            let mut found: Vec<Resolved> = Vec::new();
+            reader.visit(pages, |entry| {
+                let mut last = None;
+                if subjects.contains_key(entry.subject) {
+                    reader.visit_live(entry, |seq| {
+                        last = if seq <= max { Some(seq) } else { last }
+                    })?;
+                }
+                found.extend(last.map(|seq| (entry.subject.into(), seq)));
+                Some(())
+            })?;
+            Some(found)
+        })?;
+
+        for (subject, _) in found.iter().flatten() {
+            unresolved.remove(subject);
+        }
+        Ok(found)
     }
 }
 

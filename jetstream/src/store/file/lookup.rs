@@ -3,11 +3,13 @@
 use bytes::Bytes;
 
 use super::block::{Block, Loaded};
+use super::index_search::Prepared;
+use super::point_read::COST_OF_SEEK;
 use super::record::{RawRecord, RecordError};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::sketch::Wanted;
 use super::subject_index::SubjectHash;
-use super::{COST_OF_INDEX_LOOKUP, FileStore, SubjectInfo};
+use super::{FileStore, SubjectInfo};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::message::{MessageLayout, MessageMetadata, StoredMessage};
@@ -18,11 +20,9 @@ use crate::util::time::Timestamp;
 
 /// The maximum number of subjects looked up one by one in a block's index; for more, the records
 /// are scanned.
-const MAX_REQUESTED: usize = 2048;
+pub(super) const MAX_REQUESTED: usize = 2048;
 /// Like [`MAX_REQUESTED`], when sketches can speed up the scan.
 const FEW_ASKED: usize = 32;
-/// The most [`Block::subject_hashes`] that a store keeps, of four bytes each.
-const MAX_SUBJECT_HASHES: usize = 8 << 20;
 
 /// A sequence with the position of its block.
 pub(super) type Found = (u64, usize);
@@ -66,6 +66,14 @@ impl FileStore {
         {
             return Ok(message);
         }
+        if let Some(block) = self.blocks.get_mut(position)
+            && block.has_tail_from(seq)
+            && let Ok(message) = read_live(block, seq)
+        {
+            self.cache.record_read(block, self.now);
+            return Ok(message);
+        }
+
         self.load_block(position)?;
         for last_try in [false, true] {
             let Some(block) = self.blocks.get_mut(position).filter(|b| b.is_live(seq)) else {
@@ -91,7 +99,8 @@ impl FileStore {
         // The leader of a full bucket asks this for each put.
         if let SubjectFilter::Literal(subject) = filter
             && start <= self.totals.first.seq
-            && self.is_large_bucket()
+            && self.config.max_msgs_per_subject > 0
+            && !self.cache.fits(&self.blocks)
             && let Some(message) = self.oldest_message(subject)?
         {
             self.check_not_lost(start, message.sequence().get())?;
@@ -265,8 +274,8 @@ impl FileStore {
 
     /// Finds the first live match at or after `start`, within an allowance of bytes.
     ///
-    /// The subject tree knows only a subject's first and last block, so all blocks between them
-    /// may have to be searched.
+    /// The subject tree knows only a subject's first and last block, so the index of each block
+    /// between them is asked.
     fn find_within(
         &mut self,
         filter: &SubjectFilter,
@@ -323,41 +332,78 @@ impl FileStore {
             if *allowance == 0 {
                 return Ok(Stop::Pause(start.max(block.first.seq)));
             }
-            let len = block.raw_len;
-            if !block.is_loaded() {
-                *allowance = allowance.saturating_sub(len);
-            }
-
-            self.load_block(position)?;
-            let Some(block) = self.blocks.get(position) else { return Ok(Stop::End) };
-            let requested =
-                candidates.as_deref().filter(|all| prefers_index(block, filter, all.len()));
-            if block.loaded.as_ref().is_some_and(Loaded::deserves_index)
-                || requested.is_some_and(|all| all.len() > 1)
+            let (len, is_in_tail) = (block.raw_len, block.has_tail_from(start));
+            let was_loaded = is_in_tail || block.is_loaded();
+            if !was_loaded && candidates.is_none() && !unindexed && self.is_costly_to_search(block)
             {
-                self.load_for_index(position)?;
+                candidates = Some(self.candidates(filter)?);
+                continue;
             }
 
-            let Some(block) = self.blocks.get_mut(position) else { return Ok(Stop::End) };
-            let found = match requested {
-                Some(candidates) => first_of_candidates(block, candidates, start),
-                None => next_in_block(block, filter, start, &self.meter),
+            let prepared = if is_in_tail {
+                self.cache.record_read(&mut self.blocks[position], self.now);
+                Prepared::Loaded
+            } else {
+                self.prepare_search(position, filter, candidates.as_deref())?
+            };
+            let found = match prepared {
+                Prepared::RuledOut => None,
+                Prepared::Listed => next_listed(&mut self.blocks[position], start),
+                Prepared::Loaded => {
+                    *allowance = allowance.saturating_sub(if was_loaded { 0 } else { len });
+                    self.next_in_loaded(position, filter, candidates.as_deref(), start)?
+                }
             };
             if let Some(seq) = found {
                 return Ok(Stop::Match((seq, position)));
             }
 
-            *allowance = allowance.saturating_sub(len / LOADED_DISCOUNT);
+            let cost = match prepared {
+                Prepared::RuledOut => 0,
+                Prepared::Listed => COST_OF_SEEK.min(len / LOADED_DISCOUNT),
+                Prepared::Loaded => len / LOADED_DISCOUNT,
+            };
+            *allowance = allowance.saturating_sub(cost);
             start = start.max(self.blocks[position].last.seq.saturating_add(1));
             position += 1;
             if position < self.blocks.len() {
-                self.meter.spend(len / LOADED_DISCOUNT)?;
+                self.meter.spend(cost)?;
                 if candidates.is_none() && !unindexed {
                     candidates = Some(self.candidates(filter)?);
                 }
             }
         }
         Ok(Stop::End)
+    }
+
+    /// Whether a search would read a whole block that a walk of the subject tree may rule out.
+    #[inline]
+    fn is_costly_to_search(&self, block: &Block) -> bool {
+        !block.is_loaded() && !self.may_have_index(block) && !self.cache.fits(&self.blocks)
+    }
+
+    /// The first match at or after `start` in a block whose records are in memory from there on.
+    #[inline]
+    fn next_in_loaded(
+        &mut self,
+        position: usize,
+        filter: &SubjectFilter,
+        candidates: Option<&[Candidate]>,
+        start: u64,
+    ) -> StoreResult<Option<u64>> {
+        let Some(block) = self.blocks.get(position) else { return Ok(None) };
+        let requested = candidates.filter(|all| prefers_index(block, filter, all.len()));
+        if block.loaded.as_ref().is_some_and(Loaded::deserves_index)
+            || requested.is_some_and(|all| all.len() > 1)
+        {
+            self.pay_for_index(position)?;
+        }
+
+        let Some(block) = self.blocks.get_mut(position) else { return Ok(None) };
+        Ok(match requested {
+            Some(candidates) => first_of_candidates(block, candidates, start),
+            None => next_in_block(block, filter, start, &self.meter),
+        })
     }
 
     /// The last live match at or before `start`, with the position of its block.
@@ -391,23 +437,27 @@ impl FileStore {
                 }
             }
 
+            if candidates.is_none() && !unindexed && self.is_costly_to_search(block) {
+                candidates = Some(self.candidates(filter)?);
+            }
             let index = block.index;
             if candidates.as_ref().is_some_and(|all| !all.iter().any(|one| one.may_be_in(index))) {
                 continue;
             }
 
             let requested = candidates.as_deref().filter(|all| all.len() <= MAX_REQUESTED);
-            self.meter.spend(block.raw_len / LOADED_DISCOUNT)?;
-            if requested.is_some() {
-                self.load_for_index(position)?;
-            } else {
-                self.load_block(position)?;
-            }
-
-            let Some(block) = self.blocks.get_mut(position) else { return Ok(None) };
-            let found = match requested {
-                Some(candidates) => last_of_candidates(block, candidates, start),
-                None => previous_in_block(block, filter, start, &self.meter),
+            let found = match self.prepare_search(position, filter, requested)? {
+                Prepared::RuledOut => None,
+                Prepared::Listed => self.blocks[position].last_listed(start),
+                Prepared::Loaded => {
+                    self.meter.spend(self.blocks[position].raw_len / LOADED_DISCOUNT)?;
+                    if let Some(candidates) = requested {
+                        self.load_for_index(position)?;
+                        last_of_candidates(&mut self.blocks[position], candidates, start)
+                    } else {
+                        previous_in_block(&mut self.blocks[position], filter, start, &self.meter)
+                    }
+                }
             };
             if let Some(seq) = found {
                 return Ok(Some((seq, position)));
@@ -432,9 +482,7 @@ impl FileStore {
             if index > info.last_block {
                 break;
             }
-            let is_at_end = index == info.first_block || index == info.last_block;
             if !block.is_empty()
-                && (is_at_end || self.may_hold(position, subject)?)
                 && let Some(seq) = self.first_in_block(position, subject)?
             {
                 if let Some(info) = self.subjects.find_mut(subject) {
@@ -447,36 +495,33 @@ impl FileStore {
         Ok(None)
     }
 
-    /// Whether a block is worth searching for a subject. The versions of a key lie far apart, and
-    /// every put passes the blocks between them, so each remembers its subjects.
-    fn may_hold(&mut self, position: usize, subject: &[u8]) -> StoreResult<bool> {
-        let wanted = SubjectHash::of(subject);
-        let block = &self.blocks[position];
-        if let Some(hashes) = &block.subject_hashes {
-            self.meter.spend(COST_OF_INDEX_LOOKUP)?;
-            return Ok(hashes.binary_search(&wanted).is_ok());
+    /// The first live sequence of a subject in one block. A limit is about to remove that message,
+    /// so any damage to its record is found first.
+    fn first_in_block(&mut self, position: usize, subject: &[u8]) -> StoreResult<Option<u64>> {
+        match self.prepare_subject_search(position, subject)? {
+            Prepared::RuledOut => return Ok(None),
+            Prepared::Listed => {
+                let Some(seq) = self.blocks[position].listed_from(0).next() else {
+                    return Ok(None);
+                };
+                if self.confirms_subject(position, seq, subject) {
+                    return Ok(Some(seq));
+                }
+                self.load_for_index(position)?;
+            }
+            Prepared::Loaded => {}
         }
-        if block.is_loaded() {
-            return Ok(true);
-        }
+        let loaded = self.blocks[position].loaded.as_mut();
+        Ok(loaded.and_then(|loaded| loaded.first_of(subject, SubjectHash::of(subject), 0)))
+    }
 
-        self.meter.spend_slowly(block.raw_len / LOADED_DISCOUNT)?;
-        let mut hashes = Vec::new();
-        if let Some(summary) = self.summary_unless_loaded(block) {
-            hashes.extend(summary.subjects().map(|(name, _)| SubjectHash::of(name)));
-        } else {
-            self.load_for_index(position)?;
-            let Some(loaded) = &mut self.blocks[position].loaded else { return Ok(true) };
-            loaded.visit_subjects(|name, _| hashes.push(SubjectHash::of(name)));
+    /// Whether the block's table, or a read of the one record, shows that a message has `subject`.
+    fn confirms_subject(&mut self, position: usize, seq: u64, subject: &[u8]) -> bool {
+        if let Some(outline) = self.blocks[position].listed(seq) {
+            return outline.subject == subject;
         }
-        hashes.sort_unstable();
-
-        let is_listed = hashes.binary_search(&wanted).is_ok();
-        let kept = self.blocks.iter().filter_map(|block| block.subject_hashes.as_deref());
-        if kept.map(<[SubjectHash]>::len).sum::<usize>() + hashes.len() <= MAX_SUBJECT_HASHES {
-            self.blocks[position].subject_hashes = Some(hashes.into_boxed_slice());
-        }
-        Ok(is_listed)
+        self.read_cold(position, seq)
+            .is_some_and(|cold| cold.bytes.get(cold.raw.subject.clone()) == Some(subject))
     }
 
     /// The last sequence of one subject. For many, use [`FileStore::resolve_lasts`].
@@ -509,15 +554,18 @@ impl FileStore {
                 continue;
             }
 
-            let was_loaded = block.is_loaded();
-            self.load_for_index(position)?;
-            if !was_loaded && info.last == 0 && !self.cache.fits(&self.blocks) {
-                self.learn_last(position);
-            }
-
-            let block = &mut self.blocks[position];
-            let index = block.index;
-            if let Some(seq) = last_in_block(block, subject, u64::MAX) {
+            let (index, was_loaded) = (block.index, block.is_loaded());
+            let found = match self.prepare_subject_search(position, subject)? {
+                Prepared::RuledOut => None,
+                Prepared::Listed => self.blocks[position].last_listed(u64::MAX),
+                Prepared::Loaded => {
+                    if !was_loaded && info.last == 0 && !self.cache.fits(&self.blocks) {
+                        self.learn_last(position);
+                    }
+                    last_in_block(&mut self.blocks[position], subject, u64::MAX)
+                }
+            };
+            if let Some(seq) = found {
                 if let Some(info) = self.subjects.find_mut(subject) {
                     info.last = seq;
                     info.last_block = index;
@@ -637,6 +685,15 @@ impl Candidate {
 
 fn is_unindexed(filter: &SubjectFilter) -> bool {
     matches!(filter, SubjectFilter::Literal(subject) if !sublist_indexes(subject))
+}
+
+/// The first listed match at or after `start`. Announces a window if more matches follow closely.
+fn next_listed(block: &mut Block, start: u64) -> Option<u64> {
+    let seq = block.listed_from(start).next()?;
+    if block.is_read_densely(start) {
+        block.marks.window_at = seq;
+    }
+    Some(seq)
 }
 
 pub(super) fn last_in_block(block: &mut Block, subject: &[u8], to: u64) -> Option<u64> {

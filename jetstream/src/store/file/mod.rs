@@ -27,12 +27,14 @@
 //! `last_sequences` (one search for many subjects), `summary_cache` (what recovery keeps),
 //! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
 //! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
-//! `takeover` (the index of a Go server), `subject_sequences` (a key's oldest value).
+//! `takeover` (the index of a Go server), `block_index`, `index_search` (searching a block that is
+//! not loaded).
 
 mod append;
 pub mod archive;
 pub mod audit;
 mod block;
+mod block_index;
 mod block_scan;
 mod cache;
 mod checkpoint;
@@ -49,6 +51,7 @@ mod point_read;
 #[allow(unsafe_code)]
 mod highway64;
 pub mod index_db;
+mod index_search;
 mod index_state;
 mod last_sequences;
 mod limits;
@@ -73,7 +76,6 @@ mod snapshot;
 mod sources;
 mod store;
 mod subject_index;
-mod subject_sequences;
 mod subject_totals;
 mod summaries;
 mod summary;
@@ -274,6 +276,7 @@ pub struct FileStore {
     totals: Totals,
     blocks: VecDeque<Block>,
     subjects: SubjectTree<SubjectInfo>,
+    index_bytes: index_search::IndexBytes,
     lost: Lost,
     /// The index of the block of [`Store::unreadable`](crate::store::Store::unreadable).
     unreadable: Option<u32>,
@@ -485,6 +488,11 @@ impl FileStore {
     /// Loads a block whose subjects are then looked up in its index.
     fn load_for_index(&mut self, position: usize) -> StoreResult<()> {
         self.load_block(position)?;
+        self.pay_for_index(position)
+    }
+
+    /// Charges a quick read for a lookup among the loaded records of a block.
+    fn pay_for_index(&self, position: usize) -> StoreResult<()> {
         let loaded = self.blocks.get(position).and_then(|block| block.loaded.as_ref());
         let records = loaded.map_or(0, block::Loaded::unindexed);
         let cost = COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT;

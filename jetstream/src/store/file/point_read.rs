@@ -2,9 +2,9 @@
 //!
 //! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a
 //! whole block per record. Every block that was once appended to or loaded keeps the offsets of
-//! some records ([`Marks`]), so only the span between two marks is read, or a larger window for
-//! sequential readers ([`super::readahead`]). A read that meets anything unexpected loads the
-//! block, which handles damage.
+//! some records ([`Marks`]), and any other block takes them from its index. So only the span between
+//! two marks is read, or a larger window for sequential readers ([`super::readahead`]). A read that
+//! meets anything unexpected loads the block, which handles damage.
 
 use bytes::Bytes;
 
@@ -19,13 +19,15 @@ use crate::util::varint::{put_uvarint, take_uvarint};
 const SPACING: u32 = 16 << 10;
 /// A read at most this many sequences after the previous one counts as sequential.
 const NEAR: u64 = 64;
+/// The first window of a sequential reader, who may want only a few adjacent messages.
+const FIRST_WINDOW: u64 = 64 << 10;
 /// Single reads after which a block of a stream that fits into the cache is loaded.
 const READS_BEFORE_LOADING: u32 = 32;
 /// The maximum number of bytes behind a block's last mark that are read for one record. Only a load
 /// marks them.
 const MAX_UNMARKED: u64 = 2 << 20;
 /// What a quick read pays at least for asking the disk.
-const COST_OF_SEEK: u64 = 128 << 10;
+pub(super) const COST_OF_SEEK: u64 = 128 << 10;
 
 /// Where some records of a block begin: offset and sequence, both ascending.
 #[derive(Debug, Default)]
@@ -34,6 +36,10 @@ pub(super) struct Marks {
     /// The sequence of the last single read, and the number of such reads.
     last_read: u64,
     reads: u32,
+    /// The sequence at which a filtered reader is known to need a window.
+    pub window_at: u64,
+    /// The block's index was asked for its marks already.
+    has_asked_index: bool,
 }
 
 impl Marks {
@@ -56,6 +62,7 @@ impl Marks {
     pub(super) fn clear(&mut self) {
         self.places.clear();
         self.reads = 0;
+        self.has_asked_index = false;
     }
 
     /// Appends the marks in the form that they have in a summary.
@@ -98,24 +105,39 @@ pub(super) struct ColdRecord {
 }
 
 impl Block {
-    /// Whether all its records are only in its file, at the offsets that its marks have.
-    fn is_cold(&self) -> bool {
-        self.loaded.is_none() && !self.packed && self.pending() == 0
+    /// Whether the record of a live sequence is only in the file, where the marks may find it.
+    #[inline]
+    fn is_cold(&self, seq: u64) -> bool {
+        !self.packed && self.loaded.as_ref().is_none_or(|it| it.start > 0 && seq < it.base)
+    }
+
+    /// Whether only the newest records are in memory, and they include all from `seq` on.
+    #[inline]
+    pub(super) fn has_tail_from(&self, seq: u64) -> bool {
+        self.loaded.as_ref().is_some_and(|loaded| loaded.start > 0 && seq >= loaded.base)
     }
 }
 
 impl FileStore {
     /// Reads a live record without loading its block, if that is the cheaper way and all goes well.
     pub(super) fn read_cold(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
-        let block = self.blocks.get(position).filter(|block| block.is_cold())?;
+        let block = self.blocks.get(position).filter(|block| block.is_cold(seq))?;
         if let Some(record) = self.cache.find(block.index, seq, self.now) {
             return Some(record);
         }
 
         // Blocks that were taken over from an index file have no marks before they are read.
         let begins = block.marks.places.is_empty() && block.next_live(0) == Some(seq);
-        if begins || self.is_sequential(block, seq) {
-            return self.open_window(position, seq);
+        if begins || self.cache.windows().ends_before(block.index, seq, NEAR) {
+            return self.open_window(position, seq, WINDOW);
+        }
+        self.complete_marks(position, seq);
+        let block = &self.blocks[position];
+        if block.marks.window_at == seq {
+            return self.open_window(position, seq, WINDOW);
+        }
+        if self.is_sequential(block, seq) {
+            return self.open_window(position, seq, FIRST_WINDOW);
         }
 
         let (start, end) = self.span_of(block, seq)?;
@@ -127,17 +149,38 @@ impl FileStore {
         marks.reads = marks.reads.saturating_add(1);
         let bytes = Bytes::from(piece).slice(at..at + raw.payload.end);
         let record = ColdRecord { raw, bytes };
-        if self.is_large_bucket() {
+        if self.config.max_msgs_per_subject > 0 {
             self.cache.keep_record(index, record.clone(), self.now);
         }
         Some(record)
     }
 
-    /// Whether [`FileStore::read_cold`] knows where to find the record. It reads nothing.
-    pub(super) fn can_read_cold(&mut self, position: usize, seq: u64) -> bool {
-        let Some(block) = self.blocks.get(position).filter(|block| block.is_cold()) else {
-            return false;
+    /// Takes the marks of a block from its index, unless it has marks close to `seq`.
+    fn complete_marks(&mut self, position: usize, seq: u64) {
+        let block = &self.blocks[position];
+        let is_close = |(start, end): (u32, Option<u32>)| {
+            let span = end.map_or(block.raw_len, u64::from).saturating_sub(start.into());
+            span <= 2 * u64::from(SPACING)
         };
+        if block.marks.has_asked_index || block.marks.around(seq).is_some_and(is_close) {
+            return;
+        }
+
+        let Some(indexed) = self.indexed_marks(position) else { return };
+        let marks = &mut self.blocks[position].marks;
+        marks.has_asked_index = true;
+        if !indexed.places.is_empty() {
+            marks.places = indexed.places;
+        }
+    }
+
+    /// Whether [`FileStore::read_cold`] knows where to find the record. It reads only the index.
+    pub(super) fn can_read_cold(&mut self, position: usize, seq: u64) -> bool {
+        if !self.blocks.get(position).is_some_and(|block| block.is_cold(seq)) {
+            return false;
+        }
+        self.complete_marks(position, seq);
+        let block = &self.blocks[position];
         self.span_of(block, seq).is_some()
             || self.is_sequential(block, seq)
             || self.cache.find(block.index, seq, self.now).is_some()
@@ -146,7 +189,8 @@ impl FileStore {
     /// Whether a reader that goes backwards should load the block for `seq`. Windows only reach
     /// forward, and single reads never have a block loaded if the stream exceeds the cache.
     pub(super) fn is_read_backwards(&self, position: usize, seq: u64) -> bool {
-        self.blocks.get(position).is_some_and(|it| it.is_cold() && seq < it.marks.last_read)
+        let follows = |it: &Block| (1..=NEAR).contains(&it.marks.last_read.saturating_sub(seq));
+        self.blocks.get(position).is_some_and(|it| it.is_cold(seq) && follows(it))
             && !self.cache.fits(&self.blocks)
     }
 
@@ -163,6 +207,8 @@ impl FileStore {
             return None;
         }
         match block.marks.around(seq)? {
+            // A block that was appended to after a start has no marks in what it had before.
+            (start, Some(end)) if block.loaded.is_some() && u64::from(end - start) > WINDOW => None,
             (start, Some(end)) => Some((start, end.into())),
             (start, None) => {
                 let is_near = block.raw_len.saturating_sub(start.into()) <= MAX_UNMARKED;
@@ -171,14 +217,16 @@ impl FileStore {
         }
     }
 
-    /// Reads the piece of a block in which a reader goes on with `seq`.
-    fn open_window(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
+    /// Reads the piece of a block in which a reader goes on with `seq`, of at least `len` bytes.
+    fn open_window(&mut self, position: usize, seq: u64, len: u64) -> Option<ColdRecord> {
         let block = self.blocks.get(position)?;
         let (start, end) = match block.marks.places.as_slice() {
             [] => (0, None),
             _ => block.marks.around(seq)?,
         };
-        let end = end.map_or(0, u64::from).max(u64::from(start) + WINDOW).min(block.raw_len);
+        // Behind the last mark, the record may be anywhere.
+        let (end, len) = end.map_or((0, WINDOW), |end| (u64::from(end), len));
+        let end = end.max(u64::from(start) + len).min(block.raw_len);
         let piece = self.read_piece(block, start, end)?;
         let window = Window::new(block.index, piece, &block.hash, self.now);
         let index = block.index;
@@ -193,7 +241,7 @@ impl FileStore {
     /// The bytes of a block from `start` to `end`, in the clear.
     fn read_piece(&self, block: &Block, start: u32, end: u64) -> Option<Vec<u8>> {
         let start = u64::from(start);
-        let len = end.checked_sub(start)?;
+        let len = end.min(block.written).checked_sub(start)?;
         self.meter.spend(len.max(COST_OF_SEEK)).ok()?;
         let mut piece = vec![0; usize::try_from(len).ok()?];
         let read = match &block.file {

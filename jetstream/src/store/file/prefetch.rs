@@ -24,6 +24,7 @@ impl FileStore {
                 if let Some(subject) = last_of
                     && let Some(seq) = self.last_of_subject(subject)?
                     && let Some(position) = self.position_of(seq)
+                    && !self.blocks[position].has_tail_from(seq)
                     && !self.can_read_cold(position, seq)
                 {
                     self.load_block(position)?;
@@ -89,7 +90,8 @@ impl FileStore {
     }
 
     /// Whether [`FileStore::take_out`] can do with a read of the one record.
-    fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
-        self.blocks[position].first.seq != seq && self.can_read_cold(position, seq)
+    pub(super) fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
+        let block = &self.blocks[position];
+        block.has_tail_from(seq) || (block.first.seq != seq && self.can_read_cold(position, seq))
     }
 }

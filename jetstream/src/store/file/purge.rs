@@ -7,10 +7,12 @@ use bytes::Bytes;
 
 use super::block::{Block, Loaded, Mark};
 use super::files::{disk_error, replace_block};
-use super::lookup::sublist_indexes;
+use super::index_db::{IndexedSubject, IndexedSubjects};
+use super::index_search::Prepared;
+use super::lookup::{Candidate, MAX_REQUESTED, sublist_indexes};
 use super::reclaimer::{Reclaimer, URGENT_BYTES};
 use super::record::{MAX_SEQUENCE, NamedHash, RawRecord, RecordKind};
-use super::remove::Removal;
+use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
 use super::scan::{ScanItem, scan_verified};
 use super::subject_index::SubjectHash;
 use super::{FileStore, Totals};
@@ -26,11 +28,15 @@ use crate::util::time::Timestamp;
 /// A purge of more messages from the start of a stream drops whole blocks, without the tombstones
 /// for which a full disk has no room.
 const MAX_PURGED_SINGLY: u64 = 1_000;
+/// A purge of more messages from one block reads the block's table instead of their records.
+const MAX_READ_SINGLY: usize = 8;
 
 /// What is known of the messages that match a filter.
 struct Matches {
     /// `None` for subjects that are not indexed.
     total: Option<u64>,
+    /// The number of their subjects.
+    subjects: usize,
     /// The numbers of the blocks that may have them.
     blocks: RangeInclusive<u32>,
 }
@@ -207,7 +213,7 @@ impl FileStore {
             }
         }
 
-        let Matches { total, blocks } = self.matches(&request.filter);
+        let Matches { total, subjects, blocks } = self.matches(&request.filter);
         let wanted = match total {
             Some(total) => total.saturating_sub(request.keep),
             None if request.keep > 0 => 0,
@@ -223,6 +229,14 @@ impl FileStore {
             return self.compact_to(first_kept);
         }
 
+        let candidates = match &request.filter {
+            SubjectFilter::Wildcard(_) | SubjectFilter::Any(_) if subjects <= MAX_REQUESTED => {
+                Some(self.candidates(&request.filter)?)
+            }
+            _ => None,
+        };
+        let search = (&request.filter, candidates.as_deref());
+
         let (mut messages, mut bytes) = (0u64, 0u64);
         let mut last_removed = 0u64;
         let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
@@ -234,7 +248,7 @@ impl FileStore {
             && let Some(block) = self.blocks.get(position).filter(|b| blocks.contains(&b.index))
             && (below == 0 || block.first.seq < below)
         {
-            let found = self.matches_in_block(position, &request.filter, below, wanted - messages);
+            let found = self.matches_in_block(position, search, below, wanted - messages);
             for seq in found.inspect_err(|_| self.report_many(messages, bytes))? {
                 if request.keep > 0 && self.totals.messages + messages != held {
                     // A store that could not count its subjects anew has failed.
@@ -289,31 +303,36 @@ impl FileStore {
     /// How many messages match, and in which blocks they may be.
     fn matches(&self, filter: &SubjectFilter) -> Matches {
         if filter.is_all() {
-            return Matches { total: Some(self.totals.messages), blocks: 0..=u32::MAX };
+            return Matches {
+                total: Some(self.totals.messages),
+                subjects: 0,
+                blocks: 0..=u32::MAX,
+            };
         }
         if let SubjectFilter::Literal(subject) = filter
             && !sublist_indexes(subject)
         {
             // Subjects that are not indexed need a scan.
-            return Matches { total: None, blocks: 0..=u32::MAX };
+            return Matches { total: None, subjects: 0, blocks: 0..=u32::MAX };
         }
-        let mut total = 0;
+        let (mut total, mut subjects) = (0, 0);
         let (mut first, mut last) = (u32::MAX, 0);
         filter.visit(&self.subjects, |_, info| {
             total += info.total;
+            subjects += 1;
             first = first.min(info.first_block);
             last = last.max(info.last_block);
             true
         });
-        Matches { total: Some(total), blocks: first..=last }
+        Matches { total: Some(total), subjects, blocks: first..=last }
     }
 
-    /// The first matches in a block below `below`, if that is not 0; at most `max`. A single scan
-    /// costs less than building the block's index, so only repeated purges of subjects use that.
+    /// The first matches in a block below `below`, if that is not 0; at most `max`. In a loaded block
+    /// a single scan costs less than indexing it, so only repeated purges of subjects do that.
     fn matches_in_block(
         &mut self,
         position: usize,
-        filter: &SubjectFilter,
+        (filter, candidates): (&SubjectFilter, Option<&[Candidate]>),
         below: u64,
         max: u64,
     ) -> StoreResult<Vec<u64>> {
@@ -322,7 +341,18 @@ impl FileStore {
             return Ok(found);
         }
 
-        self.load_block(position)?;
+        let prepared = if filter.is_all() {
+            // No index lists the messages without a subject.
+            self.load_block(position).map(|()| Prepared::Loaded)?
+        } else {
+            self.prepare_search(position, filter, candidates)?
+        };
+        match prepared {
+            Prepared::RuledOut => return Ok(found),
+            Prepared::Listed => return self.listed_for_purge(position, below, max),
+            Prepared::Loaded => {}
+        }
+
         let prefix = filter.literal_prefix();
         let from = self.blocks[position].first.seq;
         let Some(loaded) = &mut self.blocks[position].loaded else { return Ok(found) };
@@ -350,6 +380,21 @@ impl FileStore {
                 }
                 (found.len() as u64) < max
             });
+        }
+        Ok(found)
+    }
+
+    /// Does [`FileStore::matches_in_block`] with the matches from the block's index.
+    fn listed_for_purge(&mut self, position: usize, below: u64, max: u64) -> StoreResult<Vec<u64>> {
+        let block = &self.blocks[position];
+        let listed = block.listed_from(0).take_while(|seq| below == 0 || *seq < below);
+        let found = Vec::from_iter(listed.take(usize::try_from(max).unwrap_or(usize::MAX)));
+
+        // Without the table, removing a block's first message or a compressed one loads the block.
+        if let Some(&first) = found.first()
+            && (found.len() > MAX_READ_SINGLY || !self.removes_cold(position, first))
+        {
+            self.load_outlines(position)?;
         }
         Ok(found)
     }
@@ -483,8 +528,11 @@ impl FileStore {
 
         let position = self.position_of_cut(seq);
         let changing = Vec::from_iter(self.blocks.range(position..).map(|block| block.index));
+        let before = (self.totals.messages, self.lost.sequences.len());
+        let behind = self.subjects_behind(position);
         self.discard_summaries(&changing)?;
         let timestamp = self.truncated_time(position, seq)?;
+        let truncated = behind.and_then(|behind| self.add_subjects_above(behind, position, seq));
         let absent = self.position_of(seq).is_none();
 
         // The blocks to be removed may hold tombstones, so copy those to new blocks first.
@@ -507,8 +555,17 @@ impl FileStore {
         // Blocks may be gone even if that has failed.
         self.recount_after_truncation();
         let synced = cut.and_then(|()| self.sync_now());
-        if !self.subjects.is_empty() {
-            self.rebuild_subjects();
+        let (messages, lost) = before;
+        let is_exact = |truncated: &IndexedSubjects| {
+            let counted: u64 = truncated.iter().map(|it| it.total).sum();
+            counted + self.totals.messages == messages && self.lost.sequences.len() == lost
+        };
+        match (truncated, changing.first()) {
+            (Some(truncated), Some(&last_block)) if synced.is_ok() && is_exact(&truncated) => {
+                self.forget_truncated(&truncated, last_block);
+            }
+            _ if self.subjects.is_empty() => {}
+            _ => self.rebuild_subjects(),
         }
         synced?;
 
@@ -525,6 +582,53 @@ impl FileStore {
         self.sync_now()?;
         self.index.mark_stale();
         Ok(())
+    }
+
+    /// The subjects of the blocks behind `position`. Returns `None` if the store indexes no subjects,
+    /// or a block would have to be loaded: damage to messages that are about to go is no loss.
+    fn subjects_behind(&mut self, position: usize) -> Option<IndexedSubjects> {
+        if self.subjects.is_empty() {
+            return None;
+        }
+        let mut subjects = IndexedSubjects::default();
+        for at in position + 1..self.blocks.len() {
+            if self.blocks[at].is_empty() {
+                continue;
+            }
+            match self.listed_subjects(&self.blocks[at]) {
+                Some(listed) => listed.iter().for_each(|it| subjects.push(it)),
+                None => subjects = self.add_subjects_above(subjects, at, 0)?,
+            }
+        }
+        Some(subjects)
+    }
+
+    /// Adds the subjects of a block's messages above `seq`. Returns `None` unless it is loaded.
+    fn add_subjects_above(
+        &mut self,
+        mut subjects: IndexedSubjects,
+        position: usize,
+        seq: u64,
+    ) -> Option<IndexedSubjects> {
+        let loaded = self.blocks.get_mut(position)?.loaded.as_mut().filter(|it| it.start == 0)?;
+        loaded.visit_from(seq + 1, |_, subject| {
+            subjects.push(IndexedSubject { subject, total: 1, first_block: 0, last_block: 0 });
+            true
+        });
+        Some(subjects)
+    }
+
+    /// Takes truncated messages out of the subject tree. No block above `last_block` has messages.
+    fn forget_truncated(&mut self, truncated: &IndexedSubjects, last_block: u32) {
+        for IndexedSubject { subject, total, .. } in truncated.iter() {
+            let Some(info) = self.subjects.find_mut(subject) else { continue };
+            info.total = info.total.saturating_sub(total);
+            info.last_block = info.last_block.min(last_block);
+            info.last = LAST_BLOCK_IS_BOUND;
+            if info.total == 0 {
+                self.subjects.delete(subject);
+            }
+        }
     }
 
     /// Takes the totals from the blocks that are left, and reports what has gone. Must follow the
@@ -686,7 +790,6 @@ impl FileStore {
         }
 
         let block = &mut self.blocks[position];
-        block.counted = None;
         block.sealed = false;
         block.packed = false;
         block.unsynced_from = None;

@@ -141,6 +141,7 @@ impl FileStore {
             totals: Totals::default(),
             blocks: Default::default(),
             subjects: Default::default(),
+            index_bytes: Default::default(),
             lost: Lost::default(),
             consumers: 0,
             failed: Default::default(),
@@ -647,6 +648,7 @@ impl FileStore {
         }
         self.cache.forget_windows();
         self.stop_caching_summaries();
+        self.read_directories();
 
         self.expiry.disarm();
         self.arm_after_open(now);

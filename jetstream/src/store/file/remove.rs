@@ -328,7 +328,10 @@ impl FileStore {
     /// The record of a live message, from its block; `None` when it turns out to be damaged.
     fn loaded_record(&mut self, seq: u64) -> StoreResult<Option<(RawRecord, Bytes)>> {
         let Some(position) = self.position_of(seq) else { return Ok(None) };
-        self.load_block(position)?;
+        let block = &self.blocks[position];
+        if !(block.has_tail_from(seq) && block.verified(seq).is_ok()) {
+            self.load_block(position)?;
+        }
         let Some(position) = self.position_of(seq) else { return Ok(None) };
         if self.blocks[position].verified(seq).is_err() {
             self.find_damage(position);

@@ -312,9 +312,7 @@ impl FileStore {
                 .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });
         }
 
-        block.counted = None;
-        block.subject_hashes = None;
-        block.subject_sequences = None;
+        block.search.reset();
         block.is_without_ids = false;
         self.reclaimer.mark_unread(block);
         if self.lost.sequences.is_empty() {

@@ -134,7 +134,7 @@ fn common_start<'a>(a: &'a [u8], b: &[u8]) -> &'a [u8] {
 }
 
 /// The eight bytes from `at` on, zero-padded, as a big-endian integer that sorts like the bytes.
-fn word_at(name: &[u8], at: usize) -> u64 {
+pub(super) fn word_at(name: &[u8], at: usize) -> u64 {
     let rest = name.get(at..).unwrap_or_default();
     let mut word = [0; 8];
     let len = rest.len().min(word.len());

@@ -17,6 +17,7 @@ use bytes::Bytes;
 
 use super::FileStore;
 use super::block::{Block, Mark};
+use super::block_index::BlockIndex;
 use super::block_scan::{BlockScan, Findings, Tombstone};
 use super::encryption::AssetKey;
 use super::files::{SUMMARY_SUFFIX, disk_error, numbers_of, read_block};
@@ -49,6 +50,8 @@ pub(super) struct Summaries {
     /// Blocks that were found without a summary, or have changed.
     backlog: BTreeSet<u32>,
     backlog_paused_until: Option<i64>,
+    /// A search has met a closed block without an index.
+    is_backlog_wanted: bool,
     /// Blocks whose summaries could not be written.
     postponed: BTreeSet<u32>,
     /// Exists only while the store is opened.
@@ -95,6 +98,18 @@ impl Summaries {
     /// Records that a block is no longer the last one, or was compacted.
     pub(super) fn close_block(&mut self, index: u32) {
         self.closed.insert(index);
+    }
+
+    /// Plans to replace the summary of a block, because it has no valid index.
+    pub(super) fn plan_again(&mut self, index: u32) {
+        if self.has(index) {
+            self.backlog.insert(index);
+        }
+    }
+
+    /// Has the backlog worked off even if the stream does not change.
+    pub(super) fn want_backlog(&mut self) {
+        self.is_backlog_wanted = true;
     }
 
     /// Forgets a block whose files the caller removes.
@@ -322,6 +337,7 @@ impl FileStore {
             self.maintenance.summaries.evict(index);
             if let Some(position) = self.position_of_block(index) {
                 self.blocks[position].table = None;
+                self.blocks[position].search.reset();
             }
         }
 
@@ -363,8 +379,12 @@ impl FileStore {
             return Some((self.now, position));
         }
 
-        // A stream that does not change starts from its index file.
-        let position = first_if_ready(&summaries.backlog).filter(|_| self.index.is_stale())?;
+        // A stream that does not change starts from its index file, and needs summaries only for
+        // searches.
+        if !self.index.is_stale() && !summaries.is_backlog_wanted {
+            return None;
+        }
+        let position = first_if_ready(&summaries.backlog)?;
         Some((summaries.backlog_paused_until.unwrap_or(self.now), position))
     }
 
@@ -394,17 +414,41 @@ impl FileStore {
 
     fn write_summary(&mut self, position: usize) -> io::Result<()> {
         let block = &self.blocks[position];
-        let file_len = self.disk.metadata(&self.paths.block(block.index))?.len;
-        let Some(summary) = self.sum_up(block, file_len)? else { return Ok(()) };
-        let Some(file) = summary.seal(self.random.as_mut()) else { return Ok(()) };
+        let number = block.index;
+        let path = self.paths.block(number);
+        if self.maintenance.summaries.has(number)
+            && let Some(Some(old)) =
+                if_exists(self.source().read_summary(number, block.key.clone()))?
+            && !old.describes(&*self.disk, &path)?
+        {
+            // The old summary is the evidence of what the block has lost.
+            self.maintenance.suspects.report(number);
+            return Ok(());
+        }
+
+        let file_len = self.disk.metadata(&path)?.len;
+        let Some((file, index)) = self.sum_up(position, file_len)? else { return Ok(()) };
 
         // Even a write that fails may leave the file.
-        self.maintenance.summaries.on_disk.insert(block.index);
-        write_new(self.disk.as_ref(), &self.paths.summary(block.index), &file)
+        self.maintenance.summaries.on_disk.insert(number);
+        write_new(self.disk.as_ref(), &self.paths.summary(number), &file)?;
+        if let Some(index) = index {
+            self.blocks[position].search.reset();
+            if !self.cache.fits(&self.blocks) {
+                self.keep_index(position, index);
+            }
+        }
+        Ok(())
     }
 
-    /// Scans a closed block, in memory if it is loaded. Returns `None` unless it is ordinary.
-    fn sum_up(&self, block: &Block, file_len: u64) -> io::Result<Option<Summary>> {
+    /// Scans a closed block, in memory if it is loaded, for [`Summary::file_of`]. Returns `None`
+    /// unless the block is ordinary.
+    fn sum_up(
+        &mut self,
+        position: usize,
+        file_len: u64,
+    ) -> io::Result<Option<(Vec<u8>, Option<BlockIndex>)>> {
+        let block = &self.blocks[position];
         let (pieces, is_compressed): (Vec<Bytes>, bool) = match &block.loaded {
             Some(loaded) if block.is_loaded() => {
                 (loaded.segments_from(0).map(|(_, bytes)| bytes.clone()).collect(), block.packed)
@@ -442,7 +486,7 @@ impl FileStore {
         scan.block.raw_len = pieces.iter().map(|piece| piece.len() as u64).sum();
         scan.block.last_checksum = last_checksum;
         scan.block.sealed = is_compressed;
-        Ok(Some(Summary::new(scan, findings, file_len)))
+        Ok(Summary::file_of(scan, findings, file_len, self.random.as_mut()))
     }
 
     /// The sequences, up to `start`, of the last block that may have a message from a wanted source.

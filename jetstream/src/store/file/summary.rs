@@ -8,7 +8,8 @@
 //! uvarint marks { uvarint offset - previous | uvarint sequence - previous }
 //! the content of an index file for this block alone
 //! ```
-//! That is the head of its file (`summary_file`), in which a [`MessageTable`] follows.
+//! That is the head of its file (`summary_file`), in which a [`MessageTable`] and a
+//! [`BlockIndex`] follow.
 //!
 //! A summary describes the file, not the stream: it also counts messages that were removed since.
 //! `summaries` has the rules for when one exists.
@@ -18,12 +19,14 @@ use std::io;
 use std::path::Path;
 
 use super::block::{Block, Mark};
+use super::block_index::{BlockIndex, EncodedIndex, Pages};
 use super::block_scan::{BlockScan, Findings, Tombstone};
+use super::encryption::AssetKey;
 use super::files::MAX_BLOCK_CONTENT;
 use super::index_db::{IndexFile, IndexedBlock, IndexedSubject, IndexedSubjects};
 use super::message_table::MessageTable;
 use super::point_read::Marks;
-use super::record::{CHECKSUM_LEN, MAX_SEQUENCE};
+use super::record::{CHECKSUM_LEN, Checksum, MAX_SEQUENCE};
 use super::summary_cache::SummaryCache;
 use super::summary_file::{self, Part};
 use crate::disk::{Disk, OpenMode, read_full_at};
@@ -34,6 +37,32 @@ use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 const VERSION: u8 = 4;
 const COMPRESSED: u8 = 1;
 const WITHOUT_IDS: u8 = 2;
+
+/// The subjects of a block's messages, grouped.
+pub(super) struct SubjectGroups<'a> {
+    /// Each subject with the number of its messages, in the order of their first messages.
+    pub counts: Vec<(&'a [u8], u64)>,
+    /// For each message, the place of its subject in `counts`.
+    pub places: Vec<usize>,
+}
+
+impl<'a> SubjectGroups<'a> {
+    /// Groups the subjects of consecutive messages.
+    pub(super) fn of(subjects: &[&'a [u8]]) -> SubjectGroups<'a> {
+        let mut known = HashMap::with_hasher(ahash::RandomState::new());
+        let mut counts: Vec<(&[u8], u64)> = Vec::new();
+        let mut places = Vec::with_capacity(subjects.len());
+        for run in subjects.chunk_by(|a, b| a == b) {
+            let place = *known.entry(run[0]).or_insert(counts.len());
+            if place == counts.len() {
+                counts.push((run[0], 0));
+            }
+            counts[place].1 += run.len() as u64;
+            places.extend(std::iter::repeat_n(place, run.len()));
+        }
+        SubjectGroups { counts, places }
+    }
+}
 
 /// The result of scanning a block that is sound and does not depend on earlier ones.
 pub(super) struct Summary {
@@ -49,22 +78,50 @@ pub(super) struct Summary {
 impl Summary {
     /// Sums up a finished scan, whose block has the key, lengths and checksum of its file.
     pub(super) fn new(scan: BlockScan<'_>, findings: Findings, file_len: u64) -> Summary {
-        let mut places = HashMap::with_hasher(ahash::RandomState::new());
-        let mut counts: Vec<(&[u8], u64)> = Vec::new();
-        let mut place_of_each = Vec::with_capacity(scan.subjects.len());
-        for run in scan.subjects.chunk_by(|a, b| a == b) {
-            let place = *places.entry(run[0]).or_insert(counts.len());
-            if place == counts.len() {
-                counts.push((run[0], 0));
-            }
-            counts[place].1 += run.len() as u64;
-            place_of_each.extend(std::iter::repeat_n(place, run.len()));
-        }
+        let groups = SubjectGroups::of(&scan.subjects);
+        Summary::with_groups(scan, &groups, findings, file_len)
+    }
+
+    /// The content of the summary file for a finished scan, with the directory of its index. Returns
+    /// `None` if the summary is too long to be worth writing.
+    pub(super) fn file_of(
+        scan: BlockScan<'_>,
+        findings: Findings,
+        file_len: u64,
+        random: &mut dyn RandomSource,
+    ) -> Option<(Vec<u8>, Option<BlockIndex>)> {
+        let groups = SubjectGroups::of(&scan.subjects);
+        let sequences = scan.outlines.as_ref().map(|outlines| {
+            let block = &scan.block;
+            let live = std::iter::successors(block.next_live(0), |seq| block.next_live(seq + 1));
+            let with_subject = live.zip(outlines).filter(|(_, it)| !it.subject.is_empty());
+            Vec::from_iter(with_subject.map(|(seq, _)| seq))
+        });
+
+        let summary = Summary::with_groups(scan, &groups, findings, file_len);
+        let Summary { block, marks, table, .. } = &summary;
+        let mut file =
+            summary_file::build(&summary.encode_head(), table.as_deref(), block, random)?;
+        let index = sequences.and_then(|sequences| {
+            let seal = &mut |content: &[u8]| summary_file::seal(content, block, random);
+            let index = EncodedIndex::new(block, file_len, &groups, &sequences, marks, seal)?;
+            let pages = summary_file::append_index(&mut file, &index, block, random)?;
+            BlockIndex::decode(&index.directory, Pages::File(pages), block)
+        });
+        Some((file, index))
+    }
+
+    fn with_groups(
+        scan: BlockScan<'_>,
+        groups: &SubjectGroups<'_>,
+        findings: Findings,
+        file_len: u64,
+    ) -> Summary {
         let outlines = scan.outlines.as_deref();
-        let table = outlines.and_then(|outlines| MessageTable::encode(outlines, &place_of_each));
+        let table = outlines.and_then(|outlines| MessageTable::encode(outlines, &groups.places));
 
         let mut subjects = IndexedSubjects::default();
-        for (subject, total) in counts {
+        for &(subject, total) in &groups.counts {
             subjects.push(IndexedSubject { subject, total, first_block: 0, last_block: 0 });
         }
         // A compressed file can only be read as a whole.
@@ -104,22 +161,8 @@ impl Summary {
 
     /// Whether the block file at `path` has the length and the last checksum that were summed up.
     pub(super) fn describes(&self, disk: &dyn Disk, path: &Path) -> io::Result<bool> {
-        let file = disk.open(path, OpenMode::Read)?;
-        let at = self.file_len.saturating_sub(CHECKSUM_LEN as u64);
-        let mut checksum = [0; CHECKSUM_LEN];
-        if file.len()? != self.file_len || read_full_at(&*file, &mut checksum, at)? < CHECKSUM_LEN {
-            return Ok(false);
-        }
-        if let Some(key) = &self.block.key {
-            key.apply_keystream(&mut checksum, at);
-        }
-        Ok(checksum == self.block.last_checksum)
-    }
-
-    /// The content of the summary's file; `None` if it is too long to be worth writing.
-    pub(super) fn seal(&self, random: &mut dyn RandomSource) -> Option<Vec<u8>> {
-        let head = self.encode_head();
-        summary_file::build(&head, self.table.as_deref(), &self.block, self.file_len, random)
+        let end = (self.file_len, self.block.last_checksum);
+        file_ends_with(disk, path, self.block.key.as_ref(), end)
     }
 
     /// Puts a new summary into `cache` instead of a file.
@@ -202,6 +245,25 @@ impl Summary {
             table: None,
         })
     }
+}
+
+/// Whether a block file has this length and this last checksum.
+pub(super) fn file_ends_with(
+    disk: &dyn Disk,
+    path: &Path,
+    key: Option<&AssetKey>,
+    (len, last_checksum): (u64, Checksum),
+) -> io::Result<bool> {
+    let file = disk.open(path, OpenMode::Read)?;
+    let at = len.saturating_sub(CHECKSUM_LEN as u64);
+    let mut checksum = [0; CHECKSUM_LEN];
+    if file.len()? != len || read_full_at(&*file, &mut checksum, at)? < CHECKSUM_LEN {
+        return Ok(false);
+    }
+    if let Some(key) = key {
+        key.apply_keystream(&mut checksum, at);
+    }
+    Ok(checksum == last_checksum)
 }
 
 /// The index of a stream that has only this block.

@@ -1,22 +1,28 @@
-//! The file of a summary. It has two parts, because most starts need only the first.
+//! The file of a summary. Its parts are read separately, because most starts need only the head,
+//! and a search needs only a page of the index.
 //!
 //! ```text
 //! u32 LE length of the head | u32 LE length of the table, 0 without one | head | table
-//! each part: an S2 block, sealed if the message block has a key | 8 bytes HighwayHash-64 of that
+//! u32 LE length of the directory | u32 LE length of the pages | directory | pages
+//! each part, and each extent of the pages:
+//!     an S2 block, sealed if the message block has a key | 8 bytes HighwayHash-64 of that
 //! ```
+//! The second line is the index (`block_index`). Version 0.2 wrote none, and a RAFT log needs none.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 
 use super::MAX_BLOCK_SIZE;
 use super::block::Block;
+use super::block_index::EncodedIndex;
 use super::record::CHECKSUM_LEN;
-use crate::disk::{Disk, OpenMode, read_full_at};
+use crate::disk::{Disk, DiskFile, OpenMode, read_full_at};
 use crate::store::RandomSource;
 use crate::util::s2;
 
 const PREFIX_LEN: usize = 8;
-/// A part may take a quarter of its block's space, within these bounds. A longer one saves little,
+/// A part may take a quarter of the length of its block's records, within these bounds. A longer one saves little,
 /// and is not written.
 const MIN_ALLOWED_BYTES: u64 = 4 << 10;
 const MAX_ALLOWED_BYTES: u64 = MAX_BLOCK_SIZE / 4;
@@ -32,25 +38,72 @@ pub(super) enum Part {
     Table,
 }
 
-/// Builds the summary file of a block whose own file has `file_len` bytes. Returns `None` if the
-/// head is too long.
+/// Builds the summary file of a block, without an index. Returns `None` if the head is too long.
 pub(super) fn build(
     head: &[u8],
     table: Option<&[u8]>,
     block: &Block,
-    file_len: u64,
     random: &mut dyn RandomSource,
 ) -> Option<Vec<u8>> {
-    let allowed = (file_len / 4).clamp(MIN_ALLOWED_BYTES, MAX_ALLOWED_BYTES);
-    let head = seal(head, block, allowed, random)?;
-    let table = table.and_then(|table| seal(table, block, allowed, random)).unwrap_or_default();
-
-    let mut file = Vec::with_capacity(PREFIX_LEN + head.len() + table.len());
-    file.extend((head.len() as u32).to_le_bytes());
-    file.extend((table.len() as u32).to_le_bytes());
-    file.extend(head);
-    file.extend(table);
+    let head = seal(head, block, random)?;
+    let table = table.and_then(|table| seal(table, block, random)).unwrap_or_default();
+    let mut file = Vec::new();
+    append_pair(&mut file, &head, &table);
     Some(file)
+}
+
+/// Appends an index to a summary file. Returns the offset of its pages, or `None` if it is too long.
+pub(super) fn append_index(
+    file: &mut Vec<u8>,
+    index: &EncodedIndex,
+    block: &Block,
+    random: &mut dyn RandomSource,
+) -> Option<u64> {
+    if index.pages.len() as u64 > 2 * allowed_bytes(block) {
+        return None;
+    }
+    append_pair(file, &seal(&index.directory, block, random)?, &index.pages);
+    Some((file.len() - index.pages.len()) as u64)
+}
+
+fn append_pair(file: &mut Vec<u8>, first: &[u8], second: &[u8]) {
+    file.extend((first.len() as u32).to_le_bytes());
+    file.extend((second.len() as u32).to_le_bytes());
+    file.extend(first);
+    file.extend(second);
+}
+
+/// The places of the two parts whose lengths are at `offset`.
+fn read_pair(file: &dyn DiskFile, offset: u64) -> io::Result<Option<[Range<u64>; 2]>> {
+    let mut prefix = [0; PREFIX_LEN];
+    if read_full_at(file, &mut prefix, offset)? < PREFIX_LEN {
+        return Ok(None);
+    }
+    let lengths = u64::from_le_bytes(prefix);
+    let start = offset + PREFIX_LEN as u64;
+    let middle = start + (lengths & u64::from(u32::MAX));
+    Ok(Some([start..middle, middle..middle + (lengths >> 32)]))
+}
+
+/// Where the parts of a file are.
+struct Layout {
+    head: Range<u64>,
+    table: Range<u64>,
+    /// The pages follow it.
+    directory: Option<Range<u64>>,
+}
+
+impl Layout {
+    /// Returns `None` unless the parts end where the file ends.
+    fn read(file: &dyn DiskFile) -> io::Result<Option<Layout>> {
+        let Some([head, table]) = read_pair(file, 0)? else { return Ok(None) };
+        let len = file.len()?;
+        if len == table.end {
+            return Ok(Some(Layout { head, table, directory: None }));
+        }
+        let Some([directory, pages]) = read_pair(file, table.end)? else { return Ok(None) };
+        Ok((len == pages.end).then_some(Layout { head, table, directory: Some(directory) }))
+    }
 }
 
 /// Reads one part for [`decompress`]. Returns `None` if it is absent, torn, damaged, or not made
@@ -62,32 +115,52 @@ pub(super) fn read(
     block: &Block,
 ) -> io::Result<Option<Vec<u8>>> {
     let file = disk.open(path, OpenMode::Read)?;
-    let mut prefix = [0; PREFIX_LEN];
-    if read_full_at(&*file, &mut prefix, 0)? < PREFIX_LEN {
-        return Ok(None);
-    }
-
-    let lengths = u64::from_le_bytes(prefix);
-    let (head_len, table_len) = (lengths & u64::from(u32::MAX), lengths >> 32);
-    let table_start = PREFIX_LEN as u64 + head_len;
-    let (start, len) = match part {
-        Part::Head => (PREFIX_LEN as u64, head_len),
-        Part::Table => (table_start, table_len),
+    let Some(layout) = Layout::read(&*file)? else { return Ok(None) };
+    let Range { start, end } = match part {
+        Part::Head => layout.head,
+        Part::Table => layout.table,
     };
-    if len > MAX_ALLOWED_BYTES || file.len()? != table_start + table_len {
+    read_sealed(&*file, start, end - start, block)
+}
+
+/// Reads the directory of the index, and returns its content with the offset of the pages. Returns
+/// `None` in the same cases as [`read`].
+pub(super) fn read_directory(
+    disk: &dyn Disk,
+    path: &Path,
+    block: &Block,
+) -> io::Result<Option<(Vec<u8>, u64)>> {
+    let file = disk.open(path, OpenMode::Read)?;
+    let directory = Layout::read(&*file)?.and_then(|layout| layout.directory);
+    let Some(Range { start, end }) = directory else { return Ok(None) };
+    let packed = read_sealed(&*file, start, end - start, block)?;
+    Ok(packed.and_then(|packed| decompress(&packed)).map(|content| (content, end)))
+}
+
+/// Reads what [`seal`] has returned, for [`decompress`].
+pub(super) fn read_sealed(
+    file: &dyn DiskFile,
+    start: u64,
+    len: u64,
+    block: &Block,
+) -> io::Result<Option<Vec<u8>>> {
+    if len > MAX_ALLOWED_BYTES {
         return Ok(None);
     }
-
     let mut stored = vec![0; len as usize];
-    let got = read_full_at(&*file, &mut stored, start)?;
+    let got = read_full_at(file, &mut stored, start)?;
     stored.truncate(got);
     Ok(open(&stored, block))
 }
 
-fn seal(
+fn allowed_bytes(block: &Block) -> u64 {
+    (block.raw_len / 4).clamp(MIN_ALLOWED_BYTES, MAX_ALLOWED_BYTES)
+}
+
+/// The stored form of a part or an extent; `None` if it is too long.
+pub(super) fn seal(
     content: &[u8],
     block: &Block,
-    allowed: u64,
     random: &mut dyn RandomSource,
 ) -> Option<Vec<u8>> {
     let mut stored = s2::encode_block(content);
@@ -96,7 +169,8 @@ fn seal(
     }
     let sum = block.hash.sum(&stored);
     stored.extend_from_slice(&sum);
-    (content.len() <= MAX_CONTENT_BYTES && stored.len() as u64 <= allowed).then_some(stored)
+    let fits = content.len() <= MAX_CONTENT_BYTES && stored.len() as u64 <= allowed_bytes(block);
+    fits.then_some(stored)
 }
 
 fn open(stored: &[u8], block: &Block) -> Option<Vec<u8>> {

@@ -84,6 +84,7 @@ fn short_lived_subjects_are_counted_once_beside_lasting_ones() {
 #[test]
 fn blocks_are_read_once_to_count_their_subjects() {
     let mut rig = Rig::small(4 << 10, |_| {});
+    rig.cache_bytes = 1;
     for number in 0..1_000 {
         rig.put(["a", "b", "c"][number % 3], &format!("{number:0>100}"));
     }

@@ -1,12 +1,10 @@
 //! Puts into buckets that exceed the cache.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use super::*;
 use crate::config::DiscardPolicy;
 use crate::store::Access;
-use crate::store::file::subject_index::SubjectHash;
 
 const KEYS: u64 = 512;
 /// The bytes of a record: 30 of its own, 5 of the key, and the value.
@@ -82,32 +80,6 @@ fn a_put_reads_only_around_the_value_that_it_displaces() {
         let larger = rig.try_put(&key(10), "", &value().repeat(2));
         assert_eq!(larger.err(), is_full.then_some(StoreError::MaxBytes), "{case}");
         assert_eq!(rig.state().messages, history * KEYS, "{case}");
-    }
-}
-
-#[test]
-fn a_put_leaves_the_value_of_another_key_with_the_same_hash() {
-    let mut seen = BTreeMap::new();
-    let collide = |number: u64| {
-        let earlier = seen.insert(SubjectHash::of(key(number).as_bytes()), number)?;
-        Some((key(earlier), key(number)))
-    };
-    let (other, own) = (0..u64::MAX).find_map(collide).unwrap();
-
-    for has_summaries in [false, true] {
-        let mut rig = bucket(0, |config| config.max_msgs_per_subject = 2);
-        for name in ["first", other.as_str(), own.as_str(), own.as_str()] {
-            rig.put(name, "");
-        }
-        rig.roll();
-        if has_summaries {
-            rig.sum_up();
-        }
-        for _ in 0..2 {
-            rig.unload();
-            rig.put(&own, "");
-        }
-        assert_eq!(rig.sequences(), [1, 2, 5, 6]);
     }
 }
 

@@ -69,12 +69,12 @@ impl Rig {
             if it == part { content.to_vec() } else { self.summary_part(number, it).unwrap() }
         });
         let block = new_block(number);
-        let file = summary_file::build(&head, Some(&table[..]), &block, 0, &mut TestRandom(1));
+        let file = summary_file::build(&head, Some(&table[..]), &block, &mut TestRandom(1));
         self.write_file(&format!("{number}{SUMMARY_SUFFIX}"), &file.unwrap());
     }
 
     /// A closed store on a copy of the disk.
-    fn fork(&self, seed: u64) -> Rig {
+    pub(super) fn fork(&self, seed: u64) -> Rig {
         let (config, encryption) = (self.config.clone(), self.encryption.clone());
         Rig { disk: self.disk.fork(seed), config, encryption, store: None, opened: vec![], ..*self }
     }
@@ -510,6 +510,8 @@ fn a_tombstone_outlasts_damage_that_also_hits_a_message_of_its_block() {
 /// Stores two values of `key.0` and `key.1`, with 200 blocks of other keys between them.
 fn bucket_with_distant_versions(history: i64) -> Rig {
     let mut rig = Rig::small(16_000, |config| config.max_msgs_per_subject = history);
+    rig.cache_bytes = 1 << 20;
+    rig.reopen();
     for key in (0..800).chain(0..2) {
         rig.put(&format!("key.{key}"), &"x".repeat(3_900));
     }

@@ -1,0 +1,443 @@
+//! Finding the messages that match a filter in a block that is not loaded.
+//!
+//! Consumers, gets, counts, purges and per-subject limits all take this path:
+//! 1. The subject tree gives the range of blocks (`lookup`).
+//! 2. The directory of each block's [`BlockIndex`] rules the block out, or names a page.
+//! 3. The page gives the sequences.
+//! 4. The marks give the offset of each record (`point_read`).
+//!
+//! The index is derived data. After any problem with it, the search loads the block instead, and
+//! maintenance writes the block's summary again. Until a block has an index on the disk, a stream
+//! that exceeds its cache keeps one in memory.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::block::Block;
+use super::block_index::{BlockIndex, EncodedIndex, IndexReader, Pages};
+use super::lookup::{Candidate, MAX_REQUESTED};
+use super::point_read::{COST_OF_SEEK, Marks};
+use super::readahead::WINDOW;
+use super::summary::{SubjectGroups, file_ends_with};
+use super::{COST_OF_INDEX_LOOKUP, FileStore, summary_file};
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::filter::SubjectFilter;
+use crate::store::read_budget::COST_OF_VISIT;
+
+/// The most memory that a store keeps for directories, enough for 40 million pairs of a subject and
+/// a block. Further directories are read for each search.
+const MAX_INDEX_BYTES: usize = 64 << 20;
+/// The number of filters whose matches a block keeps.
+const MAX_RECENT: usize = 8;
+/// A search that decodes about two pages at most never counts towards loading its block.
+const MAX_NARROW_COST: u64 = 96 << 10;
+/// A window is read in place of single records if it holds this many further matches.
+const MATCHES_PER_WINDOW: usize = 8;
+
+/// How to search a block for a filter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Prepared {
+    /// The block has no match.
+    RuledOut,
+    /// [`Block::listed_from`] and [`Block::last_listed`] have the matches.
+    Listed,
+    /// The block is loaded.
+    Loaded,
+}
+
+/// The total size of a store's indexes in memory.
+#[derive(Debug, Default)]
+pub(super) struct IndexBytes(Arc<AtomicUsize>);
+
+impl IndexBytes {
+    pub(super) fn get(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// An index that counts towards its store's [`IndexBytes`] until it is dropped.
+#[derive(Debug)]
+struct ResidentIndex {
+    index: Arc<BlockIndex>,
+    total: Arc<AtomicUsize>,
+}
+
+impl Drop for ResidentIndex {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.index.memory(), Ordering::Relaxed);
+    }
+}
+
+/// What a block keeps in memory for searches. A change of its records resets all of it.
+#[derive(Debug, Default)]
+pub(super) struct BlockSearch {
+    /// Stays when the block is unloaded, because each search passes many blocks.
+    resident: Option<ResidentIndex>,
+    /// The summary file has no valid index.
+    is_rejected: bool,
+    /// The matches of the latest filters, most recent first, so that a consumer reads them once.
+    recent: Vec<(SubjectFilter, VecDeque<u64>)>,
+    /// What broad searches have cost since the block was unloaded.
+    spent: u64,
+}
+
+impl BlockSearch {
+    /// Forgets the index and the matches, because the block's records change.
+    #[inline]
+    pub(super) fn reset(&mut self) {
+        if self.resident.is_some() || self.is_rejected || self.has_matches() {
+            *self = BlockSearch::default();
+        }
+    }
+
+    /// Frees the matches, which are evicted like the bytes of the block.
+    pub(super) fn forget_matches(&mut self) {
+        self.recent = Vec::new();
+        self.spent = 0;
+    }
+
+    pub(super) fn has_matches(&self) -> bool {
+        !self.recent.is_empty()
+    }
+
+    /// The bytes of memory that the matches take.
+    pub(super) fn match_bytes(&self) -> usize {
+        let filter_len = |filter: &SubjectFilter| filter.as_subject().map_or(0, <[u8]>::len);
+        let entries = self.recent.iter();
+        entries.map(|it| size_of_val(it) + filter_len(&it.0) + it.1.capacity() * 8).sum()
+    }
+
+    fn index(&self) -> Option<&Arc<BlockIndex>> {
+        self.resident.as_ref().map(|resident| &resident.index)
+    }
+}
+
+impl Block {
+    /// The live matches from `start` on, after a search that was [`Prepared::Listed`].
+    pub(super) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
+        let lists = self.search.recent.first().into_iter();
+        lists
+            .flat_map(move |(_, list)| list.range(list.partition_point(|seq| *seq < start)..))
+            .copied()
+            .filter(|seq| self.is_live(*seq))
+    }
+
+    /// The last live match up to `end`, after a search that was [`Prepared::Listed`].
+    pub(super) fn last_listed(&self, end: u64) -> Option<u64> {
+        let (_, list) = self.search.recent.first()?;
+        let before = list.range(..list.partition_point(|seq| *seq <= end));
+        before.copied().rfind(|seq| self.is_live(*seq))
+    }
+
+    /// Whether a reader at `start` has just read a listed match, and many more follow closely.
+    pub(super) fn is_read_densely(&self, start: u64) -> bool {
+        let Some((_, list)) = self.search.recent.first() else { return false };
+        let at = list.partition_point(|seq| *seq < start);
+        let previous = at.checked_sub(1).and_then(|before| list.get(before));
+        let (Some(previous), Some(next), Some(later)) =
+            (previous, list.get(at), list.get(at + MATCHES_PER_WINDOW))
+        else {
+            return false;
+        };
+        let record_len = self.bytes / self.messages.max(1);
+        previous + 1 == start && (later - next).saturating_mul(record_len) < WINDOW
+    }
+
+    /// Makes the matches of `filter` the most recent ones. Returns whether the block has them.
+    fn recall_matches(&mut self, filter: &SubjectFilter) -> bool {
+        let recent = &mut self.search.recent;
+        let Some(at) = recent.iter().position(|(known, _)| known == filter) else { return false };
+        recent[..=at].rotate_right(1);
+
+        // Limits and work queues remove at the ends, and no search may pass those messages twice.
+        let mut list = std::mem::take(&mut recent[0].1);
+        while list.front().is_some_and(|seq| !self.is_live(*seq)) {
+            list.pop_front();
+        }
+        while list.back().is_some_and(|seq| !self.is_live(*seq)) {
+            list.pop_back();
+        }
+        self.search.recent[0].1 = list;
+        true
+    }
+}
+
+impl FileStore {
+    /// Prepares a block for a search of one subject.
+    pub(super) fn prepare_subject_search(
+        &mut self,
+        position: usize,
+        subject: &[u8],
+    ) -> StoreResult<Prepared> {
+        let block = &self.blocks[position];
+        if block.search.index().is_some_and(|index| !index.may_have(subject)) {
+            self.meter.spend(COST_OF_INDEX_LOOKUP)?;
+            return Ok(Prepared::RuledOut);
+        }
+        if !block.is_loaded() {
+            let filter = SubjectFilter::Literal(subject.into());
+            if let Some(prepared) = self.search_index(position, &filter, None)? {
+                return Ok(prepared);
+            }
+        }
+        self.load_for_index(position).map(|()| Prepared::Loaded)
+    }
+
+    /// Prepares a block for a search. `candidates` are all subjects that match, if they are known.
+    #[inline]
+    pub(super) fn prepare_search(
+        &mut self,
+        position: usize,
+        filter: &SubjectFilter,
+        candidates: Option<&[Candidate]>,
+    ) -> StoreResult<Prepared> {
+        if !self.blocks[position].is_loaded()
+            && let Some(prepared) = self.search_index(position, filter, candidates)?
+        {
+            return Ok(prepared);
+        }
+        self.load_block(position).map(|()| Prepared::Loaded)
+    }
+
+    /// Lists the matches of a block by its index. Returns `None` if the block must be loaded.
+    fn search_index(
+        &mut self,
+        position: usize,
+        filter: &SubjectFilter,
+        candidates: Option<&[Candidate]>,
+    ) -> StoreResult<Option<Prepared>> {
+        let block = &mut self.blocks[position];
+        if block.recall_matches(filter) {
+            self.cache.record_read(block, self.now);
+            return Ok(Some(Prepared::Listed));
+        }
+
+        let Some(index) = self.index_for_search(position)? else { return Ok(None) };
+        let pages = self.pages_for(position, &index, filter, candidates)?;
+        if pages.is_empty() {
+            return Ok(Some(Prepared::RuledOut));
+        }
+        let found = self.read_index(position, &index, |reader| {
+            let mut found = Vec::new();
+            reader.visit(pages, |entry| {
+                if reader.store.meter.matches(filter, entry.subject) {
+                    reader.visit_live(entry, |seq| found.push(seq))?;
+                }
+                Some(())
+            })?;
+            Some(found)
+        })?;
+        let Some(mut found) = found else { return Ok(None) };
+
+        found.sort_unstable();
+        found.dedup();
+        let is_long = found.len() * 8 > COST_OF_INDEX_LOOKUP as usize;
+        let block = &mut self.blocks[position];
+        block.search.recent.truncate(MAX_RECENT - 1);
+        block.search.recent.insert(0, (filter.clone(), found.into()));
+        self.cache.record_read(block, self.now);
+        self.cache.arm(self.now);
+        // Shrinking visits all blocks, which costs more than a few matches are worth.
+        if is_long {
+            self.cache.shrink(&mut self.blocks, position, self.now);
+        }
+        Ok(Some(Prepared::Listed))
+    }
+
+    /// Counts the live messages from `start` on whose subjects `is_counted` accepts. It must accept
+    /// only `candidates`. Returns `None` if the block must be loaded.
+    pub(super) fn count_in_index(
+        &mut self,
+        position: usize,
+        (filter, candidates): (&SubjectFilter, &[Candidate]),
+        start: u64,
+        is_counted: impl Fn(&FileStore, &[u8]) -> bool,
+    ) -> StoreResult<Option<u64>> {
+        let Some(index) = self.index_for_search(position)? else { return Ok(None) };
+        let pages = self.pages_for(position, &index, filter, Some(candidates))?;
+        self.read_index(position, &index, |reader| {
+            let block = reader.block;
+            let counts_all = start <= block.first.seq && block.messages == reader.index.messages;
+            let mut count = 0_u64;
+            reader.visit(pages, |entry| {
+                match is_counted(reader.store, entry.subject) {
+                    false => {}
+                    true if counts_all => count = count.checked_add(entry.messages)?,
+                    true => reader.visit_live(entry, |seq| count += u64::from(seq >= start))?,
+                }
+                Some(())
+            })?;
+            (count <= block.messages).then_some(count)
+        })
+    }
+
+    /// The pages of an index that may list a match.
+    fn pages_for(
+        &self,
+        position: usize,
+        index: &BlockIndex,
+        filter: &SubjectFilter,
+        candidates: Option<&[Candidate]>,
+    ) -> StoreResult<Vec<Range<usize>>> {
+        if let Some(candidates) = candidates.filter(|all| all.len() <= MAX_REQUESTED) {
+            self.meter.spend(candidates.len() as u64 * COST_OF_INDEX_LOOKUP)?;
+            let number = self.blocks[position].index;
+            let here = candidates.iter().filter(|one| one.may_be_in(number));
+            return Ok(here.filter_map(|one| index.page_of(&one.subject)).collect());
+        }
+
+        let parts = filter.parts();
+        self.meter.spend(parts.len() as u64 * COST_OF_INDEX_LOOKUP)?;
+        let pages_of = |part: &SubjectFilter| match part {
+            SubjectFilter::Literal(subject) => index.page_of(subject),
+            _ => Some(index.pages_with_prefix(part.literal_prefix())),
+        };
+        Ok(parts.into_iter().filter_map(pages_of).collect())
+    }
+
+    /// Runs `read` on the index of a block. Returns `None`, and rejects the index, if `read` does.
+    pub(super) fn read_index<T>(
+        &mut self,
+        position: usize,
+        index: &BlockIndex,
+        read: impl FnOnce(&IndexReader<'_>) -> Option<T>,
+    ) -> StoreResult<Option<T>> {
+        let (result, cost) = {
+            let reader = IndexReader::new(self, &self.blocks[position], index);
+            (read(&reader), reader.cost())
+        };
+        if self.meter.is_exceeded() {
+            return Err(StoreError::WouldBlock);
+        }
+
+        let search = &mut self.blocks[position].search;
+        if result.is_none() {
+            self.reject_index(position);
+        } else if cost > MAX_NARROW_COST && search.recent.len() == MAX_RECENT {
+            search.spent += cost;
+        }
+        Ok(result)
+    }
+
+    /// Whether a search of the block could do without loading it.
+    pub(super) fn may_have_index(&self, block: &Block) -> bool {
+        block.search.resident.is_some() || self.maintenance.summaries.has(block.index)
+    }
+
+    /// The index for a search of a block that is not loaded. Returns `None` if the block has none,
+    /// or is better loaded.
+    fn index_for_search(&mut self, position: usize) -> StoreResult<Option<Arc<BlockIndex>>> {
+        let block = &self.blocks[position];
+        if block.search.spent > block.raw_len {
+            // More consumers with broad filters than the block keeps matches for share its bytes.
+            return Ok(None);
+        }
+        if let Some(index) = self.index_of(position)? {
+            return Ok(Some(index));
+        }
+        if position + 1 < self.blocks.len() {
+            self.maintenance.summaries.want_backlog();
+        }
+
+        let block = &self.blocks[position];
+        let is_written = block.loaded.is_some();
+        if is_written || self.index_bytes.get() >= MAX_INDEX_BYTES || self.cache.fits(&self.blocks)
+        {
+            return Ok(None);
+        }
+        self.meter.spend_slowly(block.messages * COST_OF_VISIT)?;
+        self.load_outlines(position)?;
+        let block = &self.blocks[position];
+        let is_loaded = block.is_loaded();
+        let index = index_in_memory(block).map(|index| self.keep_index(position, index));
+        Ok(index.filter(|_| !is_loaded))
+    }
+
+    /// The index of a block, if it has one in memory or in its summary file.
+    pub(super) fn index_of(&mut self, position: usize) -> StoreResult<Option<Arc<BlockIndex>>> {
+        let block = &self.blocks[position];
+        if let Some(index) = block.search.index() {
+            return Ok(Some(index.clone()));
+        }
+        if self.is_log || block.search.is_rejected || !self.maintenance.summaries.has(block.index) {
+            return Ok(None);
+        }
+
+        self.meter.spend(2 * COST_OF_SEEK)?;
+        let Some(index) = self.read_directory(block) else {
+            self.reject_index(position);
+            return Ok(None);
+        };
+        Ok(Some(self.keep_index(position, index)))
+    }
+
+    /// The index in a block's summary file, if it is valid and agrees with the block's file.
+    fn read_directory(&self, block: &Block) -> Option<BlockIndex> {
+        let path = self.paths.summary(block.index);
+        let (directory, pages) = summary_file::read_directory(&*self.disk, &path, block).ok()??;
+        let index = BlockIndex::decode(&directory, Pages::File(pages), block)?;
+        let path = self.paths.block(block.index);
+        file_ends_with(&*self.disk, &path, block.key.as_ref(), index.file_end)
+            .ok()?
+            .then_some(index)
+    }
+
+    /// Makes `index` that of a block, if the store has room for it.
+    pub(super) fn keep_index(&mut self, position: usize, index: BlockIndex) -> Arc<BlockIndex> {
+        let index = Arc::new(index);
+        let search = &mut self.blocks[position].search;
+        search.resident = None;
+        if self.index_bytes.get() < MAX_INDEX_BYTES {
+            let total = self.index_bytes.0.clone();
+            total.fetch_add(index.memory(), Ordering::Relaxed);
+            search.resident = Some(ResidentIndex { index: index.clone(), total });
+        }
+        index
+    }
+
+    /// Stops using the index in a block's summary file, and plans a new summary.
+    fn reject_index(&mut self, position: usize) {
+        let block = &mut self.blocks[position];
+        block.search = BlockSearch { is_rejected: true, ..BlockSearch::default() };
+        self.maintenance.summaries.plan_again(block.index);
+    }
+
+    /// The marks in the index of a block.
+    pub(super) fn indexed_marks(&mut self, position: usize) -> Option<Marks> {
+        let index = self.index_of(position).ok()??;
+        self.read_index(position, &index, |reader| reader.marks()).ok()?
+    }
+
+    /// Reads the directories of a store that was just opened and exceeds its cache. The first
+    /// search would otherwise read them all.
+    pub(super) fn read_directories(&mut self) {
+        let is_large = !self.cache.fits(&self.blocks);
+        for position in 0..self.blocks.len() {
+            self.blocks[position].search.reset();
+            if is_large && self.index_bytes.get() < MAX_INDEX_BYTES {
+                // Only a quick read fails here. A block without a valid index gets a new summary.
+                let _ = self.index_of(position);
+            }
+        }
+    }
+}
+
+/// Indexes the live messages of a block. Returns `None` unless all their outlines are in memory.
+fn index_in_memory(block: &Block) -> Option<BlockIndex> {
+    let (mut sequences, mut subjects) = (Vec::new(), Vec::new());
+    for seq in std::iter::successors(block.next_live(0), |seq| block.next_live(seq + 1)) {
+        let subject = block.outline(seq)?.subject;
+        if !subject.is_empty() {
+            sequences.push(seq);
+            subjects.push(subject);
+        }
+    }
+
+    let groups = SubjectGroups::of(&subjects);
+    let as_it_is = &mut |content: &[u8]| Some(content.to_vec());
+    // The block keeps its own marks.
+    let encoded = EncodedIndex::new(block, 0, &groups, &sequences, &Marks::default(), as_it_is)?;
+    BlockIndex::decode(&encoded.directory, Pages::Memory(encoded.pages.into()), block)
+}
