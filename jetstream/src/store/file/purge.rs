@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use super::block::{Block, Loaded, Mark};
-use super::files::{disk_error, replace_block};
+use super::files::{disk_error, read_block, replace_block};
 use super::index_db::{IndexedSubject, IndexedSubjects};
 use super::index_search::Prepared;
 use super::lookup::{Candidate, MAX_REQUESTED, sublist_indexes};
@@ -529,10 +529,9 @@ impl FileStore {
         let position = self.position_of_cut(seq);
         let changing = Vec::from_iter(self.blocks.range(position..).map(|block| block.index));
         let before = (self.totals.messages, self.lost.sequences.len());
-        let behind = self.subjects_behind(position);
+        let truncated = self.subjects_above(position, seq);
         self.discard_summaries(&changing)?;
         let timestamp = self.truncated_time(position, seq)?;
-        let truncated = behind.and_then(|behind| self.add_subjects_above(behind, position, seq));
         let absent = self.position_of(seq).is_none();
 
         // The blocks to be removed may hold tombstones, so copy those to new blocks first.
@@ -584,37 +583,44 @@ impl FileStore {
         Ok(())
     }
 
-    /// The subjects of the blocks behind `position`. Returns `None` if the store indexes no subjects,
-    /// or a block would have to be loaded: damage to messages that are about to go is no loss.
-    fn subjects_behind(&mut self, position: usize) -> Option<IndexedSubjects> {
+    /// The subjects of the messages above `seq`, which lie in the blocks from `position` on. Returns
+    /// `None` if the store indexes no subjects, or a block cannot be read.
+    fn subjects_above(&self, position: usize, seq: u64) -> Option<IndexedSubjects> {
         if self.subjects.is_empty() {
             return None;
         }
         let mut subjects = IndexedSubjects::default();
-        for at in position + 1..self.blocks.len() {
-            if self.blocks[at].is_empty() {
-                continue;
-            }
-            match self.listed_subjects(&self.blocks[at]) {
-                Some(listed) => listed.iter().for_each(|it| subjects.push(it)),
-                None => subjects = self.add_subjects_above(subjects, at, 0)?,
+        let mut add = |subject: &[u8], total| {
+            subjects.push(IndexedSubject { subject, total, first_block: 0, last_block: 0 });
+        };
+        for block in self.blocks.range(position..).filter(|block| block.live_from(seq + 1) > 0) {
+            if block.first.seq > seq
+                && let Some(listed) = self.listed_subjects(block)
+            {
+                listed.iter().for_each(|it| add(it.subject, it.total));
+            } else if let Some(loaded) = block.loaded.as_ref().filter(|_| block.is_loaded()) {
+                let mut next = block.next_live(seq + 1);
+                while let Some(live) = next {
+                    add(loaded.subject_of(live)?, 1);
+                    next = block.next_live(live + 1);
+                }
+            } else {
+                // Loading the block would report damage to messages that are about to go as a loss.
+                let path = self.paths.block(block.index);
+                let content = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash).ok()?;
+                let mut previous = seq;
+                each_record(&content.data, &block.hash, |raw, bytes| {
+                    if raw.kind == RecordKind::Message
+                        && raw.seq > previous
+                        && block.is_live(raw.seq)
+                        && let Some(subject) = bytes.get(raw.subject.clone())
+                    {
+                        previous = raw.seq;
+                        add(subject, 1);
+                    }
+                });
             }
         }
-        Some(subjects)
-    }
-
-    /// Adds the subjects of a block's messages above `seq`. Returns `None` unless it is loaded.
-    fn add_subjects_above(
-        &mut self,
-        mut subjects: IndexedSubjects,
-        position: usize,
-        seq: u64,
-    ) -> Option<IndexedSubjects> {
-        let loaded = self.blocks.get_mut(position)?.loaded.as_mut().filter(|it| it.start == 0)?;
-        loaded.visit_from(seq + 1, |_, subject| {
-            subjects.push(IndexedSubject { subject, total: 1, first_block: 0, last_block: 0 });
-            true
-        });
         Some(subjects)
     }
 
