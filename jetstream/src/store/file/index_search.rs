@@ -315,6 +315,7 @@ impl FileStore {
         let search = &mut self.blocks[position].search;
         if result.is_none() {
             self.reject_index(position);
+            self.maintenance.summaries.want_backlog();
         } else if cost > MAX_NARROW_COST && search.recent.len() == MAX_RECENT {
             search.spent += cost;
         }

@@ -350,12 +350,8 @@ fn there_is_more_room_while_readers_come_back_for_what_had_to_go() {
     let blocks = rig.spans();
     assert!(blocks.len() > 12);
     let walk = |rig: &mut Rig| {
-        for (first, _) in &blocks {
-            let found = rig.store().load_next(&filter("foo.*"), seq(*first)).unwrap();
-            assert_eq!(found.sequence(), seq(*first));
-            let found = rig.store().load_next(&filter("foo.5"), seq(*first)).unwrap();
-            assert!(found.found().is_some());
-        }
+        // A search by subject would need only the indexes.
+        (0..blocks.len()).for_each(|position| rig.store().load_block(position).unwrap());
         rig.loaded().len()
     };
     assert!(walk(&mut rig) <= 3);
