@@ -79,7 +79,7 @@ pub(super) struct BlockSearch {
     is_rejected: bool,
     /// The matches of the latest filters, most recent first, so that a consumer reads them once.
     recent: Vec<(SubjectFilter, VecDeque<u64>)>,
-    /// What broad searches have cost since the block was unloaded.
+    /// What broad searches and dense readers have cost since the block was unloaded.
     spent: u64,
 }
 
@@ -131,8 +131,24 @@ impl Block {
         before.copied().rfind(|seq| self.is_live(*seq))
     }
 
+    /// The first listed match from `start` on. Announces a window if more matches follow closely.
+    pub(super) fn next_listed(&mut self, start: u64) -> Option<u64> {
+        let seq = self.listed_from(start).next()?;
+        if self.is_read_densely(start) {
+            self.marks.window_at = seq;
+            // The window also holds the records that this reader skips.
+            self.search.spent += (seq - start) * (self.bytes / self.messages.max(1));
+        }
+        Some(seq)
+    }
+
+    /// Whether searches have cost more than loading the block, which all its readers then share.
+    fn is_better_loaded(&self) -> bool {
+        self.search.spent > self.raw_len
+    }
+
     /// Whether a reader at `start` has just read a listed match, and many more follow closely.
-    pub(super) fn is_read_densely(&self, start: u64) -> bool {
+    fn is_read_densely(&self, start: u64) -> bool {
         let Some((_, list)) = self.search.recent.first() else { return false };
         let at = list.partition_point(|seq| *seq < start);
         let previous = at.checked_sub(1).and_then(|before| list.get(before));
@@ -209,7 +225,7 @@ impl FileStore {
         candidates: Option<&[Candidate]>,
     ) -> StoreResult<Option<Prepared>> {
         let block = &mut self.blocks[position];
-        if block.recall_matches(filter) {
+        if !block.is_better_loaded() && block.recall_matches(filter) {
             self.cache.record_read(block, self.now);
             return Ok(Some(Prepared::Listed));
         }
@@ -330,9 +346,7 @@ impl FileStore {
     /// The index for a search of a block that is not loaded. Returns `None` if the block has none,
     /// or is better loaded.
     fn index_for_search(&mut self, position: usize) -> StoreResult<Option<Arc<BlockIndex>>> {
-        let block = &self.blocks[position];
-        if block.search.spent > block.raw_len {
-            // More consumers with broad filters than the block keeps matches for share its bytes.
+        if self.blocks[position].is_better_loaded() {
             return Ok(None);
         }
         if let Some(index) = self.index_of(position)? {

@@ -348,7 +348,7 @@ impl FileStore {
             };
             let found = match prepared {
                 Prepared::RuledOut => None,
-                Prepared::Listed => next_listed(&mut self.blocks[position], start),
+                Prepared::Listed => self.blocks[position].next_listed(start),
                 Prepared::Loaded => {
                     *allowance = allowance.saturating_sub(if was_loaded { 0 } else { len });
                     self.next_in_loaded(position, filter, candidates.as_deref(), start)?
@@ -685,15 +685,6 @@ impl Candidate {
 
 fn is_unindexed(filter: &SubjectFilter) -> bool {
     matches!(filter, SubjectFilter::Literal(subject) if !sublist_indexes(subject))
-}
-
-/// The first listed match at or after `start`. Announces a window if more matches follow closely.
-fn next_listed(block: &mut Block, start: u64) -> Option<u64> {
-    let seq = block.listed_from(start).next()?;
-    if block.is_read_densely(start) {
-        block.marks.window_at = seq;
-    }
-    Some(seq)
 }
 
 pub(super) fn last_in_block(block: &mut Block, subject: &[u8], to: u64) -> Option<u64> {

@@ -607,7 +607,8 @@ impl FileStore {
             } else {
                 // Loading the block would report damage to messages that are about to go as a loss.
                 let path = self.paths.block(block.index);
-                let content = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash).ok()?;
+                let content =
+                    read_block(&*self.disk, &path, block.key.as_ref(), &block.hash).ok()?;
                 let mut previous = seq;
                 each_record(&content.data, &block.hash, |raw, bytes| {
                     if raw.kind == RecordKind::Message

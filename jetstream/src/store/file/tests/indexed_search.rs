@@ -257,6 +257,32 @@ fn a_consumer_with_many_matches_reads_the_stream_about_once() {
 }
 
 #[test]
+fn consumers_with_many_matches_share_the_blocks_of_a_stream_that_fits_the_cache() {
+    let mut rig = Rig::small(512 << 10, |_| {});
+    rig.summaries_from = 0;
+    rig.reopen();
+    for number in 0..40_000 {
+        store(&mut rig, &format!("k.{}", number % 70), b"x");
+    }
+    rig.sum_up();
+    rig.reopen();
+
+    let read = rig.bytes_read_by(|rig| {
+        for key in 0..20 {
+            // The windows of one consumer are gone when the next consumer starts.
+            rig.store().cache.forget_windows();
+            let (which, mut start) = (filter(&format!("k.{key}")), seq(1));
+            for number in (key + 1..=40_000).step_by(70) {
+                let found = rig.store().load_next(&which, start).unwrap().sequence();
+                assert_eq!(found, seq(number));
+                start = found.next();
+            }
+        }
+    });
+    assert!(read < rig.state().bytes * 4, "{read} bytes");
+}
+
+#[test]
 fn a_reader_that_follows_the_writer_needs_only_the_new_records() {
     let mut rig = Rig::new();
     rig.put_many("old", 1_000);
