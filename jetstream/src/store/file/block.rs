@@ -305,7 +305,6 @@ impl Block {
         self.highest_seq = self.highest_seq.max(record.seq);
         if record.kind == RecordKind::Message {
             self.is_without_ids = false;
-            self.search.reset();
             loaded.put_slot(record.seq, offset);
             self.marks.record(offset, record.seq);
             let slot = loaded.slot_from(record.seq);
@@ -318,6 +317,39 @@ impl Block {
             }
         }
         Some(len)
+    }
+
+    /// Puts `content`, the records from file offset `start` on, before the records that are held.
+    /// `offsets` has the place of each live message in it. Returns `None`, and changes nothing,
+    /// unless the block then holds all live messages from the first of `offsets` on.
+    pub(super) fn extend_tail(
+        &mut self,
+        start: usize,
+        content: Bytes,
+        offsets: &[(u64, u32)],
+    ) -> Option<()> {
+        let (end, held_seq) = match &self.loaded {
+            Some(loaded) => (loaded.start, loaded.base),
+            None => (self.raw_len as usize, self.last.seq + 1),
+        };
+        let (base, _) = *offsets.first()?;
+        let span = held_seq.checked_sub(base).filter(|span| *span <= MAX_SPAN)?;
+        let missing = self.live_from(base).checked_sub(self.live_from(held_seq))?;
+        if start == 0 || start + content.len() != end || missing != offsets.len() as u64 {
+            return None;
+        }
+        let mut slots = vec![NO_RECORD; span as usize];
+        for &(seq, offset) in offsets {
+            *slots.get_mut(usize::try_from(seq.checked_sub(base)?).ok()?)? = offset;
+        }
+
+        let loaded = self.loaded.get_or_insert_with(|| Loaded::partial(end, held_seq));
+        slots.append(&mut loaded.offsets);
+        loaded.content.segments.insert(0, (start, content));
+        (loaded.start, loaded.base, loaded.offsets) = (start, base, slots);
+        loaded.subjects = None;
+        loaded.sketches = None;
+        Some(())
     }
 
     /// Forgets the record of a sequence that is not live any more.

@@ -14,7 +14,8 @@
 //! A filter, subject or list is preceded by its length. In a summary file the directory and each
 //! extent are sealed separately (`summary_file`).
 //!
-//! Invariant: an index lists all live messages of its block. It may list removed messages too.
+//! Invariant: an index lists all live messages of its block up to [`BlockIndex::last_seq`]. It may
+//! list removed messages too. Only a block that is still written has newer messages (`growing_index`).
 
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
@@ -234,6 +235,9 @@ pub(super) struct BlockIndex {
     pub file_end: (u64, Checksum),
     /// The number of messages that the block had then.
     pub messages: u64,
+    /// The last sequence of the block then, and the length of its records.
+    pub last_seq: u64,
+    pub raw_len: u64,
     first: u64,
     marks: Extent,
     filter: Box<[u8]>,
@@ -263,6 +267,8 @@ impl BlockIndex {
             block: block.index,
             file_end: (file_len, *checksum),
             messages,
+            last_seq: block.last.seq,
+            raw_len: block.raw_len,
             first,
             marks,
             filter: filter.into(),

@@ -135,6 +135,11 @@ impl BlockCache {
         self.deadline.get_or_insert(now.saturating_add(self.idle_nanos));
     }
 
+    /// Whether a block has not been used for so long that [`BlockCache::expire`] unloads it.
+    pub(super) fn has_expired(&self, block: &Block, now: i64) -> bool {
+        block.usage.at.saturating_add(self.idle_nanos) <= now
+    }
+
     /// When [`BlockCache::expire`] has work next.
     pub(super) fn deadline(&self) -> Option<i64> {
         self.deadline

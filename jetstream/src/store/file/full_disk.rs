@@ -239,6 +239,7 @@ impl FileStore {
         block.raw_len = block.written;
         block.last_checksum = trailing_checksum(&content).unwrap_or_default();
         block.loaded = None;
+        block.search.reset();
         Ok(true)
     }
 

@@ -8,7 +8,7 @@
 //!
 //! The index is derived data. After any problem with it, the search loads the block instead, and
 //! maintenance writes the block's summary again. Until a block has an index on the disk, a stream
-//! that exceeds its cache keeps one in memory.
+//! that exceeds its cache keeps one in memory (`growing_index`).
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,11 +16,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::block::Block;
-use super::block_index::{BlockIndex, EncodedIndex, IndexReader, Pages};
+use super::block_index::{BlockIndex, IndexReader, Pages};
+use super::growing_index::index_in_memory;
 use super::lookup::{Candidate, MAX_REQUESTED};
 use super::point_read::{COST_OF_SEEK, Marks};
 use super::readahead::WINDOW;
-use super::summary::{SubjectGroups, file_ends_with};
+use super::summary::file_ends_with;
 use super::{COST_OF_INDEX_LOOKUP, FileStore, summary_file};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -70,7 +71,16 @@ impl Drop for ResidentIndex {
     }
 }
 
-/// What a block keeps in memory for searches. A change of its records resets all of it.
+/// The sequences of the messages in a block that match a filter. Some may have been removed since.
+#[derive(Debug)]
+struct Matches {
+    filter: SubjectFilter,
+    sequences: VecDeque<u64>,
+    /// Later messages have not been searched.
+    through: u64,
+}
+
+/// What a block keeps in memory for searches. Any change of its records but an append resets it.
 #[derive(Debug, Default)]
 pub(super) struct BlockSearch {
     /// Stays when the block is unloaded, because each search passes many blocks.
@@ -78,18 +88,15 @@ pub(super) struct BlockSearch {
     /// The summary file has no valid index.
     is_rejected: bool,
     /// The matches of the latest filters, most recent first, so that a consumer reads them once.
-    recent: Vec<(SubjectFilter, VecDeque<u64>)>,
+    recent: Vec<Matches>,
     /// What broad searches and dense readers have cost since the block was unloaded.
-    spent: u64,
+    pub spent: u64,
 }
 
 impl BlockSearch {
     /// Forgets the index and the matches, because the block's records change.
-    #[inline]
     pub(super) fn reset(&mut self) {
-        if self.resident.is_some() || self.is_rejected || self.has_matches() {
-            *self = BlockSearch::default();
-        }
+        *self = BlockSearch::default();
     }
 
     /// Frees the matches, which are evicted like the bytes of the block.
@@ -106,10 +113,12 @@ impl BlockSearch {
     pub(super) fn match_bytes(&self) -> usize {
         let filter_len = |filter: &SubjectFilter| filter.as_subject().map_or(0, <[u8]>::len);
         let entries = self.recent.iter();
-        entries.map(|it| size_of_val(it) + filter_len(&it.0) + it.1.capacity() * 8).sum()
+        entries
+            .map(|it| size_of_val(it) + filter_len(&it.filter) + it.sequences.capacity() * 8)
+            .sum()
     }
 
-    fn index(&self) -> Option<&Arc<BlockIndex>> {
+    pub(super) fn index(&self) -> Option<&Arc<BlockIndex>> {
         self.resident.as_ref().map(|resident| &resident.index)
     }
 }
@@ -117,16 +126,16 @@ impl BlockSearch {
 impl Block {
     /// The live matches from `start` on, after a search that was [`Prepared::Listed`].
     pub(super) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
-        let lists = self.search.recent.first().into_iter();
+        let lists = self.search.recent.first().into_iter().map(|it| &it.sequences);
         lists
-            .flat_map(move |(_, list)| list.range(list.partition_point(|seq| *seq < start)..))
+            .flat_map(move |list| list.range(list.partition_point(|seq| *seq < start)..))
             .copied()
             .filter(|seq| self.is_live(*seq))
     }
 
     /// The last live match up to `end`, after a search that was [`Prepared::Listed`].
     pub(super) fn last_listed(&self, end: u64) -> Option<u64> {
-        let (_, list) = self.search.recent.first()?;
+        let list = &self.search.recent.first()?.sequences;
         let before = list.range(..list.partition_point(|seq| *seq <= end));
         before.copied().rfind(|seq| self.is_live(*seq))
     }
@@ -149,7 +158,9 @@ impl Block {
 
     /// Whether a reader at `start` has just read a listed match, and many more follow closely.
     fn is_read_densely(&self, start: u64) -> bool {
-        let Some((_, list)) = self.search.recent.first() else { return false };
+        let Some(Matches { sequences: list, .. }) = self.search.recent.first() else {
+            return false;
+        };
         let at = list.partition_point(|seq| *seq < start);
         let previous = at.checked_sub(1).and_then(|before| list.get(before));
         let (Some(previous), Some(next), Some(later)) =
@@ -161,21 +172,27 @@ impl Block {
         previous + 1 == start && (later - next).saturating_mul(record_len) < WINDOW
     }
 
-    /// Makes the matches of `filter` the most recent ones. Returns whether the block has them.
+    /// Makes the matches of `filter` the most recent ones. Returns whether the block has them, and
+    /// holds all records that were appended since.
     fn recall_matches(&mut self, filter: &SubjectFilter) -> bool {
         let recent = &mut self.search.recent;
-        let Some(at) = recent.iter().position(|(known, _)| known == filter) else { return false };
+        let Some(at) = recent.iter().position(|it| it.filter == *filter) else { return false };
         recent[..=at].rotate_right(1);
+        let through = recent[0].through;
+        if self.first_after(through).is_some_and(|seq| !self.has_tail_from(seq)) {
+            self.search.recent.remove(0);
+            return false;
+        }
 
         // Limits and work queues remove at the ends, and no search may pass those messages twice.
-        let mut list = std::mem::take(&mut recent[0].1);
+        let mut list = std::mem::take(&mut self.search.recent[0].sequences);
         while list.front().is_some_and(|seq| !self.is_live(*seq)) {
             list.pop_front();
         }
         while list.back().is_some_and(|seq| !self.is_live(*seq)) {
             list.pop_back();
         }
-        self.search.recent[0].1 = list;
+        self.search.recent[0].sequences = list;
         true
     }
 }
@@ -188,7 +205,10 @@ impl FileStore {
         subject: &[u8],
     ) -> StoreResult<Prepared> {
         let block = &self.blocks[position];
-        if block.search.index().is_some_and(|index| !index.may_have(subject)) {
+        let rules_out = |index: &Arc<BlockIndex>| {
+            !index.may_have(subject) && block.first_newer_than(index).is_none()
+        };
+        if block.search.index().is_some_and(rules_out) {
             self.meter.spend(COST_OF_INDEX_LOOKUP)?;
             return Ok(Prepared::RuledOut);
         }
@@ -227,12 +247,13 @@ impl FileStore {
         let block = &mut self.blocks[position];
         if !block.is_better_loaded() && block.recall_matches(filter) {
             self.cache.record_read(block, self.now);
+            self.complete_matches(position, filter)?;
             return Ok(Some(Prepared::Listed));
         }
 
         let Some(index) = self.index_for_search(position)? else { return Ok(None) };
         let pages = self.pages_for(position, &index, filter, candidates)?;
-        if pages.is_empty() {
+        if pages.is_empty() && self.blocks[position].first_newer_than(&index).is_none() {
             return Ok(Some(Prepared::RuledOut));
         }
         let found = self.read_index(position, &index, |reader| {
@@ -252,14 +273,32 @@ impl FileStore {
         let is_long = found.len() * 8 > COST_OF_INDEX_LOOKUP as usize;
         let block = &mut self.blocks[position];
         block.search.recent.truncate(MAX_RECENT - 1);
-        block.search.recent.insert(0, (filter.clone(), found.into()));
+        let (sequences, through) = (found.into(), index.last_seq);
+        block.search.recent.insert(0, Matches { filter: filter.clone(), sequences, through });
         self.cache.record_read(block, self.now);
         self.cache.arm(self.now);
         // Shrinking visits all blocks, which costs more than a few matches are worth.
         if is_long {
             self.cache.shrink(&mut self.blocks, position, self.now);
         }
+        self.complete_matches(position, filter)?;
         Ok(Some(Prepared::Listed))
+    }
+
+    /// Adds the messages that were appended since to the most recent matches, those of `filter`.
+    #[inline]
+    fn complete_matches(&mut self, position: usize, filter: &SubjectFilter) -> StoreResult<()> {
+        let block = &self.blocks[position];
+        let newer = block.search.recent.first().and_then(|it| block.first_after(it.through));
+        let Some(start) = newer else { return Ok(()) };
+
+        let found = self.matches_in_tail(position, filter, start)?;
+        let block = &mut self.blocks[position];
+        if let Some(matches) = block.search.recent.first_mut() {
+            matches.sequences.extend(found);
+            matches.through = block.last.seq;
+        }
+        Ok(())
     }
 
     /// Counts the live messages from `start` on whose subjects `is_counted` accepts. It must accept
@@ -273,10 +312,20 @@ impl FileStore {
     ) -> StoreResult<Option<u64>> {
         let Some(index) = self.index_for_search(position)? else { return Ok(None) };
         let pages = self.pages_for(position, &index, filter, Some(candidates))?;
+        let newer = self.blocks[position].first_newer_than(&index);
+        if let Some(first) = newer {
+            self.pay_for_tail(position, first.max(start))?;
+        }
         self.read_index(position, &index, |reader| {
             let block = reader.block;
-            let counts_all = start <= block.first.seq && block.messages == reader.index.messages;
+            let counts_all =
+                newer.is_none() && start <= block.first.seq && block.messages == index.messages;
             let mut count = 0_u64;
+            let first = newer.and_then(|first| block.next_live(first.max(start)));
+            for seq in std::iter::successors(first, |seq| block.first_after(*seq)) {
+                let subject = block.loaded.as_ref()?.subject_of(seq)?;
+                count += u64::from(is_counted(reader.store, subject));
+            }
             reader.visit(pages, |entry| {
                 match is_counted(reader.store, entry.subject) {
                     false => {}
@@ -349,25 +398,27 @@ impl FileStore {
         if self.blocks[position].is_better_loaded() {
             return Ok(None);
         }
-        if let Some(index) = self.index_of(position)? {
+        if let Some(index) = self.current_index(position)? {
             return Ok(Some(index));
         }
         if position + 1 < self.blocks.len() {
             self.maintenance.summaries.want_backlog();
         }
 
-        let block = &self.blocks[position];
-        let is_written = block.loaded.is_some();
-        if is_written || self.index_bytes.get() >= MAX_INDEX_BYTES || self.cache.fits(&self.blocks)
-        {
+        if !self.wants_index_in_memory() {
             return Ok(None);
         }
-        self.meter.spend_slowly(block.messages * COST_OF_VISIT)?;
+        self.meter.spend_slowly(self.blocks[position].messages * COST_OF_VISIT)?;
         self.load_outlines(position)?;
         let block = &self.blocks[position];
         let is_loaded = block.is_loaded();
         let index = index_in_memory(block).map(|index| self.keep_index(position, index));
         Ok(index.filter(|_| !is_loaded))
+    }
+
+    /// Whether an index is worth building for a block that has none on the disk.
+    pub(super) fn wants_index_in_memory(&self) -> bool {
+        !self.is_log && self.index_bytes.get() < MAX_INDEX_BYTES && !self.cache.fits(&self.blocks)
     }
 
     /// The index of a block, if it has one in memory or in its summary file.
@@ -436,23 +487,6 @@ impl FileStore {
                 let _ = self.index_of(position);
             }
         }
+        self.index_last_block();
     }
-}
-
-/// Indexes the live messages of a block. Returns `None` unless all their outlines are in memory.
-fn index_in_memory(block: &Block) -> Option<BlockIndex> {
-    let (mut sequences, mut subjects) = (Vec::new(), Vec::new());
-    for seq in std::iter::successors(block.next_live(0), |seq| block.next_live(seq + 1)) {
-        let subject = block.outline(seq)?.subject;
-        if !subject.is_empty() {
-            sequences.push(seq);
-            subjects.push(subject);
-        }
-    }
-
-    let groups = SubjectGroups::of(&subjects);
-    let as_it_is = &mut |content: &[u8]| Some(content.to_vec());
-    // The block keeps its own marks.
-    let encoded = EncodedIndex::new(block, 0, &groups, &sequences, &Marks::default(), as_it_is)?;
-    BlockIndex::decode(&encoded.directory, Pages::Memory(encoded.pages.into()), block)
 }

@@ -152,7 +152,11 @@ impl FileStore {
         if self.blocks[position].is_loaded() || unresolved.reached.len() > MAX_REQUESTED {
             return Ok(None);
         }
-        let Some(index) = self.index_of(position)? else { return Ok(None) };
+        let Some(index) = self.current_index(position)? else { return Ok(None) };
+        let has_newer = self.blocks[position].first_newer_than(&index).is_some();
+        if has_newer {
+            self.pay_for_index(position)?;
+        }
 
         // Iterating takes time in proportion to the capacity.
         unresolved.reached.shrink_to_fit();
@@ -174,10 +178,19 @@ impl FileStore {
             Some(found)
         })?;
 
-        for (subject, _) in found.iter().flatten() {
+        let Some(mut found) = found else { return Ok(None) };
+        if has_newer {
+            let block = &mut self.blocks[position];
+            let mut lasts = BTreeMap::from_iter(found);
+            for subject in unresolved.reached.keys() {
+                lasts.extend(last_in_block(block, subject, max).map(|seq| (subject.clone(), seq)));
+            }
+            found = Vec::from_iter(lasts);
+        }
+        for (subject, _) in &found {
             unresolved.remove(subject);
         }
-        Ok(found)
+        Ok(Some(found))
     }
 }
 

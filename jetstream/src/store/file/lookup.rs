@@ -515,9 +515,9 @@ impl FileStore {
         Ok(loaded.and_then(|loaded| loaded.first_of(subject, SubjectHash::of(subject), 0)))
     }
 
-    /// Whether the block's table, or a read of the one record, shows that a message has `subject`.
+    /// Whether its outline in memory, or a read of its record, shows that a message has `subject`.
     fn confirms_subject(&mut self, position: usize, seq: u64, subject: &[u8]) -> bool {
-        if let Some(outline) = self.blocks[position].listed(seq) {
+        if let Some(outline) = self.blocks[position].outline(seq) {
             return outline.subject == subject;
         }
         self.read_cold(position, seq)

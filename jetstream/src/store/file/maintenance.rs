@@ -131,6 +131,10 @@ impl FileStore {
 
     fn maintain_files(&mut self, now: Timestamp) -> StoreResult<()> {
         let now = now.nanos();
+        let is_leaving = |last: &Block| last.loaded.is_some() && self.cache.has_expired(last, now);
+        if self.blocks.back().is_some_and(is_leaving) {
+            self.index_last_block();
+        }
         self.cache.expire(&mut self.blocks, now);
         self.scrub_suspect();
         if self.failed.is_some() {

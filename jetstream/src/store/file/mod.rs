@@ -27,8 +27,8 @@
 //! `last_sequences` (one search for many subjects), `summary_cache` (what recovery keeps),
 //! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
 //! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
-//! `takeover` (the index of a Go server), `block_index`, `index_search` (searching a block that is
-//! not loaded).
+//! `takeover` (the index of a Go server), `block_index`, `index_search`, `growing_index`
+//! (searching a block that is not loaded).
 
 mod append;
 pub mod archive;
@@ -46,6 +46,7 @@ mod expiry;
 mod failure;
 mod files;
 mod full_disk;
+mod growing_index;
 mod point_read;
 // Checksums are most of the cost of storing; the module explains its unsafe code.
 #[allow(unsafe_code)]

@@ -239,7 +239,7 @@ impl FileStore {
     }
 
     /// The bytes of a block from `start` to `end`, in the clear.
-    fn read_piece(&self, block: &Block, start: u32, end: u64) -> Option<Vec<u8>> {
+    pub(super) fn read_piece(&self, block: &Block, start: u32, end: u64) -> Option<Vec<u8>> {
         let start = u64::from(start);
         let len = end.min(block.written).checked_sub(start)?;
         self.meter.spend(len.max(COST_OF_SEEK)).ok()?;

@@ -30,6 +30,8 @@ use crate::util::time::Timestamp;
 const MAX_PURGED_SINGLY: u64 = 1_000;
 /// A purge of more messages from one block reads the block's table instead of their records.
 const MAX_READ_SINGLY: usize = 8;
+/// The same limit for a block without a table, which has to be loaded instead.
+const MAX_READ_WITHOUT_TABLE: usize = 128;
 
 /// What is known of the messages that match a filter.
 struct Matches {
@@ -390,9 +392,11 @@ impl FileStore {
         let listed = block.listed_from(0).take_while(|seq| below == 0 || *seq < below);
         let found = Vec::from_iter(listed.take(usize::try_from(max).unwrap_or(usize::MAX)));
 
+        let has_table = self.maintenance.summaries.has(block.index);
+        let most = if has_table { MAX_READ_SINGLY } else { MAX_READ_WITHOUT_TABLE };
         // Without the table, removing a block's first message or a compressed one loads the block.
         if let Some(&first) = found.first()
-            && (found.len() > MAX_READ_SINGLY || !self.removes_cold(position, first))
+            && (found.len() > most || !self.removes_cold(position, first))
         {
             self.load_outlines(position)?;
         }

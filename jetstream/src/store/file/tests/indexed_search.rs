@@ -137,6 +137,105 @@ fn searches_agree_with_a_scan_while_the_stream_changes() {
     }
 }
 
+#[test]
+fn searches_agree_with_a_scan_while_the_last_block_outgrows_its_index() {
+    for seed in 0..3 {
+        let mut random = TestRandom(seed);
+        let (mut rig, mut subjects) = mixed(&mut random, (seed == 1).then_some(Cipher::ChaCha));
+        rig.sum_up();
+        rig.reopen();
+        let filters = ["k0.1.e0", "k0.2.*", "*.3.e0", "dense"].map(filter);
+
+        for _ in 0..150 {
+            let last = rig.shape().2;
+            match random.below(12) {
+                0 => rig.reopen(),
+                1 => rig.tick_after(11.0),
+                2 | 3 => rig.unload(),
+                4 | 5 => {
+                    let at = last - random.below(200);
+                    assert_eq!(rig.remove(at), subjects.remove(&at).is_some());
+                }
+                _ => {
+                    for _ in 0..random.below(60) {
+                        let subject = format!("k0.{}.e0", random.below(30));
+                        subjects.insert(store(&mut rig, &subject, &[b'x'; 100]), subject);
+                    }
+                }
+            }
+            rig.store().check_invariants();
+            let start = rig.shape().2 - random.below(600);
+            check_searches(&mut rig, &subjects, &filters[random.below(4) as usize], start);
+        }
+    }
+}
+
+#[test]
+fn a_search_reads_at_most_the_tail_of_the_last_block() {
+    const BLOCK_BYTES: u64 = 2 << 20;
+    fn publish(rig: &mut Rig, messages: u64) {
+        for number in 0..messages {
+            store(rig, &format!("other.{number}"), &[b'x'; 1_000]);
+        }
+        rig.store().flush().unwrap();
+    }
+    type Step = fn(&mut Rig);
+    let steps: [(&str, Step); 6] = [
+        ("idle", |rig| rig.tick_after(11.0)),
+        ("restarted", Rig::reopen),
+        ("crashed and written", |rig| {
+            rig.kill_after_sync();
+            rig.store().blocks.iter_mut().for_each(super::super::block::Block::unload);
+            publish(rig, 10);
+        }),
+        ("idle with a short tail", |rig| {
+            publish(rig, 50);
+            rig.tick_after(11.0);
+        }),
+        ("written after being idle", |rig| {
+            rig.tick_after(11.0);
+            publish(rig, 10);
+        }),
+        ("idle with a long tail", |rig| {
+            publish(rig, 300);
+            rig.tick_after(11.0);
+        }),
+    ];
+
+    for cipher in [None, Some(Cipher::Aes)] {
+        let mut rig = Rig::new();
+        rig.close_roughly();
+        rig.disk = SimDisk::new(7);
+        (rig.block_size, rig.cache_bytes) = (BLOCK_BYTES, 1 << 20);
+        rig.encryption = cipher.map(|cipher| EncryptionConfig::new("key", "$G", cipher));
+        rig.open();
+        // All subjects have twelve adjacent messages in the last block.
+        publish(&mut rig, 3_000);
+        for number in 0..12 * steps.len() {
+            store(&mut rig, &format!("s.{}.e", number / 12), &[b'x'; 1_000]);
+        }
+        rig.sum_up();
+
+        for (number, (name, step)) in steps.iter().enumerate() {
+            step(&mut rig);
+            let read = rig.bytes_read_by(|rig| {
+                let (which, first) = (filter(&format!("s.{number}.*")), 3_001 + 12 * number as u64);
+                assert_eq!(
+                    rig.store().num_pending(seq(first + 2), &which, false).unwrap().total,
+                    10
+                );
+                assert_eq!(rig.store().load_next(&which, seq(1)).unwrap().sequence(), seq(first));
+                let last = rig.store().load_last(&filter(&format!("s.{number}.e"))).unwrap();
+                assert_eq!(last.unwrap().sequence(), seq(first + 11));
+                let request = PurgeRequest { filter: which, below: seq(0), keep: 0 };
+                assert_eq!(rig.store().purge_matching(&request), Ok(12));
+            });
+            assert!(read < BLOCK_BYTES / 4, "{name}, {cipher:?}: {read} bytes");
+        }
+        assert_eq!(rig.store().blocks.len(), 2);
+    }
+}
+
 /// Ten blocks of 64 KiB, each with a page in its file. Every 700th message has the subject `wanted`.
 fn spread() -> Rig {
     let mut rig = Rig::small(64 << 10, |_| {});
