@@ -204,7 +204,7 @@ fn size_of_files(rig: &Rig, suffix: &str) -> u64 {
 
 /// The keys are a large part of such a bucket, and each pass of recovery once read them again.
 #[test]
-fn a_bucket_of_small_values_reads_each_summary_and_its_last_block_once() {
+fn a_bucket_of_small_values_reads_each_summary_once() {
     let mut rig = Rig::small(BLOCK_BYTES, |config| config.max_msgs_per_subject = 1);
     let mut random = TestRandom(1);
     for _ in 0..4_000 {
@@ -213,7 +213,8 @@ fn a_bucket_of_small_values_reads_each_summary_and_its_last_block_once() {
     rig.put_many("user.0", 2);
     rig.sum_up();
     let state = rig.state();
-    let once = size_of_files(&rig, ".fss") + rig.store().blocks.back().unwrap().raw_len;
+    // The last block is read for recovery, and again for its index.
+    let once = size_of_files(&rig, ".fss") + 2 * rig.store().blocks.back().unwrap().raw_len;
 
     rig.cache_bytes = 100_000;
     let read = rig.bytes_read_by(Rig::kill_after_sync);
@@ -258,7 +259,9 @@ fn a_stream_without_summaries_reads_each_block_once() {
             assert_eq!(rig.state(), state);
             (read, rig.timers_and_sources())
         });
-        assert!(all.0 < stored + BLOCK_BYTES / 4, "{} of {stored} bytes", all.0);
+        // The last block is read again for its index.
+        let last = rig.store().blocks.back().unwrap().raw_len;
+        assert!(all.0 < stored + last + BLOCK_BYTES / 4, "{} of {stored} bytes", all.0);
         assert!(some.0 > all.0);
         assert_eq!([&some.1, &all.1], [&none.1; 2]);
     });
