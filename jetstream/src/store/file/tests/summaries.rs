@@ -547,7 +547,8 @@ fn puts_do_not_read_the_blocks_between_the_versions_of_their_keys() {
             rig.bytes_read_by(|rig| rig.put_many(key, 2))
         });
         assert!(first < 100_000 || !has_summaries, "{first} bytes");
-        assert!(second < 40_000, "{second} bytes");
+        // Each of the two displaced values is the first message of its block, which is read twice.
+        assert!(second < 56_000, "{second} bytes");
         assert_eq!(rig.shape(), (802, 3, 806));
     }
 }
