@@ -10,7 +10,7 @@
 
 use crate::util::meter::{Charge, Meter};
 use crate::util::time::Timestamp;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +20,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub const DEFAULT_LIMIT_BYTES: u64 = 512 << 20;
 /// After a round that could not free enough, the next round waits this long, unless the use grows.
 const ROUND_INTERVAL_NANOS: u64 = 100_000_000;
+/// Directories may take this much of even the smallest budget.
+const MIN_DIRECTORY_BYTES: u64 = 1 << 20;
 
 /// What the memory is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,8 +32,10 @@ pub enum Purpose {
     WriteBuffers,
     /// The parts of blocks that sequential readers use.
     ReadWindows,
-    /// The indexes of closed blocks.
+    /// The indexes of loaded closed blocks, the tables of blocks, and the matches of searches.
     BlockIndexes,
+    /// The directories through which a search passes blocks without reading them.
+    IndexDirectories,
     /// Everything that the stores of RAFT logs cache.
     RaftLogs,
     /// The RAFT entries that are not written or not applied yet.
@@ -40,11 +44,12 @@ pub enum Purpose {
 
 impl Purpose {
     /// All purposes, in the order of their discriminants.
-    pub const ALL: [Purpose; 6] = [
+    pub const ALL: [Purpose; 7] = [
         Purpose::Blocks,
         Purpose::WriteBuffers,
         Purpose::ReadWindows,
         Purpose::BlockIndexes,
+        Purpose::IndexDirectories,
         Purpose::RaftLogs,
         Purpose::RaftEntries,
     ];
@@ -56,6 +61,7 @@ impl Purpose {
             Purpose::WriteBuffers => "write_buffers",
             Purpose::ReadWindows => "read_windows",
             Purpose::BlockIndexes => "block_indexes",
+            Purpose::IndexDirectories => "index_directories",
             Purpose::RaftLogs => "raft_logs",
             Purpose::RaftEntries => "raft_entries",
         }
@@ -74,6 +80,23 @@ struct Shared {
     holders: Meter,
     rounds: AtomicU64,
     last_round: Mutex<Option<Round>>,
+    /// The bytes of the blocks that are being loaded, which no store has charged yet.
+    loading_bytes: Mutex<u64>,
+    load_ended: Condvar,
+}
+
+/// The permission to load a block. See [`MemoryBudget::begin_load`].
+#[derive(Debug)]
+pub(crate) struct Load {
+    budget: MemoryBudget,
+    bytes: u64,
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        *self.budget.0.loading_bytes.lock() -= self.bytes;
+        self.budget.0.load_ended.notify_all();
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -111,6 +134,8 @@ impl MemoryBudget {
             holders: Meter::default(),
             rounds: AtomicU64::new(0),
             last_round: Mutex::new(None),
+            loading_bytes: Mutex::new(0),
+            load_ended: Condvar::new(),
         }))
     }
 
@@ -145,15 +170,43 @@ impl MemoryBudget {
     }
 
     /// The bytes that a store with `held` bytes may keep if the use is to fall to `goal`. No store
-    /// has to go below an equal share of the goal.
+    /// has to go below an equal share of what the directories and RAFT entries leave of the goal.
     pub(crate) fn allowance(&self, held: u64, goal: u64) -> u64 {
         let excess = self.used().saturating_sub(goal);
-        held.saturating_sub(excess).max(goal / self.0.holders.total().max(1))
+        let shared = goal
+            .saturating_sub(self.used_for(Purpose::IndexDirectories))
+            .saturating_sub(self.used_for(Purpose::RaftEntries));
+        held.saturating_sub(excess).max(shared / self.0.holders.total().max(1))
+    }
+
+    /// The bytes of directories that a round leaves to all stores together: half of the limit.
+    pub(crate) fn directory_limit(&self) -> u64 {
+        (self.0.limit / 2).max(MIN_DIRECTORY_BYTES)
+    }
+
+    /// Whether a store that has `held` bytes of directories may keep another directory. All stores
+    /// together may fill the budget, so that a round takes the directories of idle stores.
+    pub(crate) fn admits_directory(&self, held: u64) -> bool {
+        let limit = self.directory_limit();
+        held < limit && self.used_for(Purpose::IndexDirectories) / 2 < limit
     }
 
     /// The use at which a round has freed enough: three quarters of the limit.
     pub(crate) fn goal_of_round(&self) -> u64 {
         self.0.limit - self.0.limit / 4
+    }
+
+    /// Waits until the running loads and a load of `bytes` fit into a quarter of the limit, or no
+    /// load runs. Every thread of every shard could otherwise load a block at the same time.
+    ///
+    /// The caller must drop the result before it begins another load.
+    pub(crate) fn begin_load(&self, bytes: u64) -> Load {
+        let mut loading = self.0.loading_bytes.lock();
+        while *loading > 0 && loading.saturating_add(bytes) > self.0.limit / 4 {
+            self.0.load_ended.wait(&mut loading);
+        }
+        *loading += bytes;
+        Load { budget: self.clone(), bytes }
     }
 
     /// The number of rounds that have begun.
@@ -223,6 +276,28 @@ mod tests {
     }
 
     #[test]
+    fn loads_share_a_quarter_of_the_limit_and_a_larger_load_runs_alone() {
+        let budget = MemoryBudget::new(400);
+        drop([budget.begin_load(50), budget.begin_load(50)]);
+
+        let running = AtomicU64::new(0);
+        let load_often = |bytes: u64| {
+            for _ in 0..50 {
+                let _load = budget.begin_load(bytes);
+                let others = running.fetch_add(bytes, Ordering::SeqCst);
+                std::thread::yield_now();
+                running.fetch_sub(bytes, Ordering::SeqCst);
+                assert!(others == 0 || others + bytes <= 100, "{bytes} beside {others}");
+            }
+        };
+        std::thread::scope(|scope| {
+            for bytes in [40, 40, 40, 1_000] {
+                scope.spawn(move || load_often(bytes));
+            }
+        });
+    }
+
+    #[test]
     fn a_store_gives_up_the_excess_but_keeps_an_equal_share() {
         let budget = MemoryBudget::new(1_000);
         let mut holders = [budget.holder(), budget.holder(), budget.holder()];
@@ -230,5 +305,10 @@ mod tests {
         let mut charge = budget.charge(Purpose::Blocks);
         charge.set(1_000);
         assert_eq!([800, 400, 100].map(|held| budget.allowance(held, 750)), [550, 250, 250]);
+
+        charge.set(700);
+        let mut directories = budget.charge(Purpose::IndexDirectories);
+        directories.set(300);
+        assert_eq!([500, 150, 50].map(|held| budget.allowance(held, 750)), [250, 150, 150]);
     }
 }

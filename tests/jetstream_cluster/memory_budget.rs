@@ -66,6 +66,30 @@ fn each_server_of_a_cluster_keeps_to_the_formula() {
     assert_within_formula(3);
 }
 
+/// Every pass evicts, and the RAFT entries alone exceed the budget.
+#[test]
+fn a_budget_that_is_too_small_loses_and_refuses_nothing() {
+    const COUNT: u64 = 200;
+    let jetstream = "max_cache_memory: 1".to_owned();
+    let mut cluster = Cluster::plan(Layout { jetstream, ..Layout::of(3) });
+    cluster.start_all();
+    let mut client = cluster.client(0);
+    client.create_stream(json!({ "name": "S", "num_replicas": 3 }));
+    client.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "none" }));
+
+    let payload = |number: u64| number.to_string() + &"x".repeat(MESSAGE_BYTES);
+    (1..=COUNT).for_each(|number| client.send("S", "", &[], payload(number).as_bytes()));
+    client.wait_for_messages("S", COUNT);
+    for number in 1..=COUNT {
+        assert!(client.fetch("S", "c").text() == payload(number), "message {number}");
+    }
+    for n in 0..3 {
+        support::wait_until("the replica is complete", || {
+            (cluster[n].monitor("/jsz")["messages"] == COUNT).then_some(())
+        });
+    }
+}
+
 #[test]
 fn the_budget_follows_gomemlimit_unless_it_is_configured() {
     let cases = [

@@ -58,6 +58,20 @@ pub fn give_way() {
     ONCE.call_once(|| super::scheduling::in_background(imp::restart_threads));
 }
 
+/// Returns the allocator's unused pages to the system at once, if they exceed `max_bytes`.
+///
+/// Each arena keeps the pages that it has freed in the last seconds, and no other arena can use
+/// them. Caches that evict on many threads would take several times their size.
+pub fn release_unused(max_bytes: u64) {
+    static RELEASING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    if IS_GLOBAL.load(Ordering::Relaxed)
+        && let Some(_alone) = RELEASING.try_lock()
+        && imp::unused_bytes().is_some_and(|bytes| bytes > max_bytes)
+    {
+        imp::release_unused();
+    }
+}
+
 #[cfg(all(
     feature = "jemalloc",
     target_os = "linux",
@@ -65,8 +79,30 @@ pub fn give_way() {
 ))]
 mod imp {
     use super::Heap;
-    use tikv_jemalloc_ctl::{background_thread, epoch, stats};
+    use tikv_jemalloc_ctl::{Access, AsName, arenas, background_thread, epoch, stats};
     pub use tikv_jemallocator::Jemalloc as Allocator;
+
+    pub(super) fn unused_bytes() -> Option<u64> {
+        epoch::advance().ok()?;
+        // The index 4096 stands for all arenas.
+        let pages: usize = "stats.arenas.4096.pdirty\0".name().read().ok()?;
+        let page_bytes: usize = "arenas.page\0".name().read().ok()?;
+        u64::try_from(pages.checked_mul(page_bytes)?).ok()
+    }
+
+    pub(super) fn release_unused() {
+        let Ok(count) = arenas::narenas::read() else { return };
+        for arena in 0..count {
+            let key = format!("arena.{arena}.dirty_decay_ms\0");
+            let delay = key.as_str().name();
+            // An arena that no thread has used has no setting. A delay of 0 releases all pages.
+            if let Ok(milliseconds) = Access::<isize>::read(delay)
+                && delay.write(0_isize).is_ok()
+            {
+                let _ = delay.write(milliseconds);
+            }
+        }
+    }
 
     pub(super) fn restart_threads() {
         // Without its threads, the allocator gives memory back from those that call it.
@@ -95,6 +131,12 @@ mod imp {
     pub use std::alloc::System as Allocator;
 
     pub(super) fn restart_threads() {}
+
+    pub(super) fn unused_bytes() -> Option<u64> {
+        None
+    }
+
+    pub(super) fn release_unused() {}
 
     pub(super) fn read() -> Option<super::Heap> {
         None

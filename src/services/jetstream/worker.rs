@@ -182,6 +182,8 @@ struct Worker {
     round_began: Instant,
     /// The inbox was not read because the engine was congested.
     is_deferring: bool,
+    /// The number of rounds of the memory budget at the last call of [`Worker::release_pages`].
+    memory_round: u64,
     slow: Vec<(Arc<Egress>, Instant)>,
     changed: Vec<(u64, bool)>,
     /// Threads that have not ended.
@@ -280,6 +282,7 @@ pub(super) fn start(
             questions: Vec::new(),
             round_began: Instant::now(),
             is_deferring: false,
+            memory_round: 0,
             slow: Vec::new(),
             changed: Vec::new(),
             threads: 0,
@@ -636,6 +639,7 @@ impl Worker {
         engine.start_commit(time, &mut out);
         // Before the hand-over, which may forward requests that count on these commands.
         self.send_commands();
+        self.release_pages();
 
         if self.may_deliver() {
             let Worker { engine, subscriptions, publisher, .. } = self;
@@ -693,6 +697,18 @@ impl Worker {
 
         self.set_clock(inbox);
         false
+    }
+
+    /// After a round of the memory budget, keeps the allocator from holding what the round freed.
+    fn release_pages(&mut self) {
+        /// Fewer unused pages are reused soon, and faulting them in again costs time.
+        const MIN_UNUSED_BYTES: u64 = 16 << 20;
+        let budget = &self.engine.engine().settings().memory_budget;
+        let round = budget.rounds();
+        if std::mem::replace(&mut self.memory_round, round) != round {
+            let max_bytes = (budget.limit() / 2).max(MIN_UNUSED_BYTES);
+            crate::base::process::allocator::release_unused(max_bytes);
+        }
     }
 
     /// Hands messages to the engine: a slice of the traffic between servers, then a slice of the

@@ -7,7 +7,8 @@
 //! It keeps more only while readers come back for evicted blocks.
 //!
 //! Invariants:
-//! * The wanted size lies between a [`FIRST_SHARE`]th of the configured size and the budget.
+//! * The wanted size lies between a [`FIRST_SHARE`]th of the configured size and [`MAX_GROWTH`] times
+//!   the configured size, and within the budget.
 //! * After [`BlockCache::shrink`] the loaded blocks are within the wanted size, or only the last
 //!   block and the one in use are loaded.
 //! * Bytes that are not written yet stay, and so does a file that is not synced yet.
@@ -33,6 +34,8 @@ pub(super) const MAX_WHOLE_BYTES: usize = 64 << 20;
 const MAX_WHOLE_LOG_BYTES: usize = 1 << 20;
 /// The wanted size starts at the configured size divided by this.
 const FIRST_SHARE: usize = 4;
+/// The wanted size grows to at most the configured size times this, however large the budget is.
+const MAX_GROWTH: usize = 8;
 /// A store that no round has seen in use for this long releases all its memory.
 const IDLE_IN_ROUND_NANOS: u64 = 1_000_000_000;
 /// The most bytes that stay of a last block that a round trims.
@@ -83,6 +86,9 @@ struct Activity {
     missed_in_round: u64,
     /// The index of that block, until a round has spared the block once.
     missed_block: Option<u32>,
+    /// The number of rounds that had begun when the store was opened, or last looked for idle
+    /// blocks.
+    rounds_at_expiry: u64,
 }
 
 /// What the [`BlockCache`] knows of the use of one block.
@@ -131,8 +137,8 @@ impl BlockCache {
         let configured_bytes = to_usize(budget.limit() / WHOLE_STREAMS).min(largest);
         BlockCache {
             charges: Charges::new(&budget, is_log),
+            activity: Activity { rounds_at_expiry: budget.rounds(), ..Activity::default() },
             budget,
-            activity: Activity::default(),
             configured_bytes,
             wanted_bytes: configured_bytes / FIRST_SHARE,
             idle_nanos: i64::try_from(cache_expire.as_nanos()).unwrap_or(i64::MAX),
@@ -161,8 +167,19 @@ impl BlockCache {
         self.configured_bytes
     }
 
-    /// Whether all blocks together could stay loaded.
+    /// Whether the budget has had a round lately. The next round would evict a loaded block again.
+    fn is_under_pressure(&self) -> bool {
+        self.budget.rounds() != self.activity.rounds_at_expiry
+    }
+
+    /// Whether all blocks together could stay loaded. Otherwise readers use indexes and read single
+    /// records.
     pub(super) fn fits(&self, blocks: &VecDeque<Block>) -> bool {
+        !self.is_under_pressure() && self.is_small(blocks)
+    }
+
+    /// Whether all blocks together could stay loaded if the budget had room.
+    pub(super) fn is_small(&self, blocks: &VecDeque<Block>) -> bool {
         let room = self.configured_bytes as u64;
         blocks.iter().try_fold(room, |left, block| left.checked_sub(block.raw_len)).is_some()
     }
@@ -277,14 +294,18 @@ impl BlockCache {
 
     /// See [`Store::eviction_rank`](crate::store::Store::eviction_rank). Idle stores come first,
     /// and last those that have just loaded a block.
-    pub(super) fn rank(&mut self, now: i64) -> Option<u64> {
+    pub(super) fn rank(&mut self, now: i64) -> u64 {
         let activity = &mut self.activity;
         if std::mem::take(&mut activity.is_used) {
             activity.used_at = now;
         }
         activity.is_idle = now.abs_diff(activity.used_at) >= IDLE_IN_ROUND_NANOS;
-        let rank = if activity.is_idle { 0 } else { activity.missed_in_round.saturating_add(1) };
-        (self.charges.total() > 0).then_some(rank)
+        if activity.is_idle { 0 } else { activity.missed_in_round.saturating_add(1) }
+    }
+
+    /// Whether the cache charges the budget for anything.
+    pub(super) fn holds_memory(&self) -> bool {
+        self.charges.total() > 0
     }
 
     /// The bytes that the store may keep in the current round.
@@ -334,6 +355,11 @@ impl BlockCache {
         self.deadline.get_or_insert(now.saturating_add(self.idle_nanos));
     }
 
+    /// Whether a block has not been used for so long that [`BlockCache::expire`] unloads it.
+    pub(super) fn has_expired(&self, block: &Block, now: i64) -> bool {
+        block.usage.at.saturating_add(self.idle_nanos) <= now
+    }
+
     /// When [`BlockCache::expire`] has work next.
     pub(super) fn deadline(&self) -> Option<i64> {
         self.deadline
@@ -346,6 +372,7 @@ impl BlockCache {
         }
 
         self.record = None;
+        self.activity.rounds_at_expiry = self.budget.rounds();
         let oldest = self.windows.expire(now.saturating_sub(self.idle_nanos));
         let mut next = oldest.map(|used| used.saturating_add(self.idle_nanos));
         for block in &mut *blocks {
@@ -448,13 +475,14 @@ impl BlockCache {
     }
 
     fn max_bytes(&self) -> usize {
-        to_usize(self.budget.limit())
+        to_usize(self.budget.limit()).min(self.configured_bytes * MAX_GROWTH)
     }
 }
 
 impl FileStore {
     /// Implements [`crate::store::Store::release_memory`].
     pub(super) fn release_for_round(&mut self) {
+        self.release_directories();
         self.cache.count(&self.blocks);
         // The reader that a block was loaded for may not have had its turn yet.
         let missed = self.cache.activity.missed_block.take();

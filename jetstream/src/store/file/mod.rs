@@ -27,12 +27,14 @@
 //! `last_sequences` (one search for many subjects), `summary_cache` (what recovery keeps),
 //! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
 //! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
-//! `takeover` (the index of a Go server), `subject_sequences` (a key's oldest value).
+//! `takeover` (the index of a Go server), `block_index`, `index_search`, `growing_index`
+//! (searching a block that is not loaded).
 
 mod append;
 pub mod archive;
 pub mod audit;
 mod block;
+mod block_index;
 mod block_scan;
 mod cache;
 mod checkpoint;
@@ -44,11 +46,13 @@ mod expiry;
 mod failure;
 mod files;
 mod full_disk;
+mod growing_index;
 mod point_read;
 // Checksums are most of the cost of storing; the module explains its unsafe code.
 #[allow(unsafe_code)]
 mod highway64;
 pub mod index_db;
+mod index_search;
 mod index_state;
 mod last_sequences;
 mod limits;
@@ -73,7 +77,6 @@ mod snapshot;
 mod sources;
 mod store;
 mod subject_index;
-mod subject_sequences;
 mod subject_totals;
 mod summaries;
 mod summary;
@@ -108,6 +111,7 @@ use crate::store::read_budget::{COST_OF_VISIT, MAX_VISITED, ReadMeter};
 use crate::store::source_positions::SourcePositions;
 use crate::store::{RandomSource, StoreEffect};
 use crate::types::{StreamSequence, StreamState};
+use crate::util::meter::Meter;
 use crate::util::parallel::{ParallelFor, in_turn};
 use crate::util::time::{DateTime, Timestamp};
 
@@ -272,6 +276,8 @@ pub struct FileStore {
     totals: Totals,
     blocks: VecDeque<Block>,
     subjects: SubjectTree<SubjectInfo>,
+    /// The memory of the indexes that the blocks keep.
+    index_bytes: Meter,
     lost: Lost,
     /// The index of the block of [`Store::unreadable`](crate::store::Store::unreadable).
     unreadable: Option<u32>,
@@ -426,6 +432,7 @@ impl FileStore {
         self.meter.spend_slowly(block.raw_len)?;
         self.settle_purge()?;
         let block = &mut self.blocks[position];
+        let load = self.cache.budget().begin_load(block.raw_len);
         self.cache.record_miss(block, now);
         let path = self.paths.block(block.index);
         let mut content =
@@ -453,6 +460,8 @@ impl FileStore {
         block.table = None;
         let damage = block.index_and_find_damage();
         let index = block.index;
+        // Handling damage loads further blocks.
+        drop(load);
         self.cache.arm(now);
         match damage {
             None => {}
@@ -483,6 +492,11 @@ impl FileStore {
     /// Loads a block whose subjects are then looked up in its index.
     fn load_for_index(&mut self, position: usize) -> StoreResult<()> {
         self.load_block(position)?;
+        self.pay_for_index(position)
+    }
+
+    /// Charges a quick read for a lookup among the loaded records of a block.
+    fn pay_for_index(&self, position: usize) -> StoreResult<()> {
         let loaded = self.blocks.get(position).and_then(|block| block.loaded.as_ref());
         let records = loaded.map_or(0, block::Loaded::unindexed);
         let cost = COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT;

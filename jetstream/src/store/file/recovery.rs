@@ -141,6 +141,7 @@ impl FileStore {
             totals: Totals::default(),
             blocks: Default::default(),
             subjects: Default::default(),
+            index_bytes: Default::default(),
             lost: Lost::default(),
             consumers: 0,
             failed: Default::default(),
@@ -649,6 +650,7 @@ impl FileStore {
         }
         self.cache.forget_windows();
         self.stop_caching_summaries();
+        self.read_directories();
         self.cache.count(&self.blocks);
 
         self.expiry.disarm();

@@ -149,7 +149,8 @@ impl Store for FileStore {
     }
 
     fn eviction_rank(&mut self, now: Timestamp) -> Option<u64> {
-        self.cache.rank(now.nanos())
+        let rank = self.cache.rank(now.nanos());
+        (self.cache.holds_memory() || self.index_bytes.total() > 0).then_some(rank)
     }
 
     fn release_memory(&mut self) {

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use super::summary_file::Part;
 use crate::config::{RetentionPolicy, StreamConfig};
 
-/// A bucket may keep this multiple of `cache_bytes`. Its summaries are large because of its keys,
-/// which take more memory in the subject tree anyway.
+/// A bucket may keep this multiple of the size of its cache. Its summaries are large because of its
+/// keys, which take more memory in the subject tree anyway.
 const BUCKET_TIMES: usize = 4;
 
 /// Parts of summaries, compressed and not encrypted. The threads that read the blocks share it.
@@ -34,7 +34,7 @@ struct Content {
 }
 
 impl SummaryCache {
-    /// An empty cache for a store with these `cache_bytes`.
+    /// An empty cache for a store whose block cache has `cache_bytes`.
     pub(super) fn new(config: &StreamConfig, cache_bytes: usize) -> SummaryCache {
         let is_bucket = config.max_msgs_per_subject > 0;
         let needs_tables = is_bucket

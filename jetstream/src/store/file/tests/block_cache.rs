@@ -350,12 +350,8 @@ fn there_is_more_room_while_readers_come_back_for_what_had_to_go() {
     let blocks = rig.spans();
     assert!(blocks.len() > 12);
     let walk = |rig: &mut Rig| {
-        for (first, _) in &blocks {
-            let found = rig.store().load_next(&filter("foo.*"), seq(*first)).unwrap();
-            assert_eq!(found.sequence(), seq(*first));
-            let found = rig.store().load_next(&filter("foo.5"), seq(*first)).unwrap();
-            assert!(found.found().is_some());
-        }
+        // A search by subject would need only the indexes.
+        (0..blocks.len()).for_each(|position| rig.store().load_block(position).unwrap());
         rig.loaded().len()
     };
     assert!(walk(&mut rig) <= 3);
@@ -535,7 +531,8 @@ fn a_busy_stream_at_its_limit_stops_reading_its_blocks_back_if_it_fits_the_cache
 #[test]
 fn the_buffer_of_a_dropped_block_is_kept_until_the_stream_is_idle() {
     let mut rig = Rig::with(|config| config.max_msgs_per_subject = 1);
-    rig.put("key", "old");
+    // Only the full-sized buffer of a busy stream is kept.
+    rig.put("key", &"x".repeat(300 << 10));
     rig.roll();
     rig.put("key", "new");
     assert_eq!(rig.store().cache.spare_tails().count(), 1);

@@ -35,7 +35,7 @@ fn each_purpose_is_charged_until_the_stream_is_idle() {
     rig.tick_after(11.0);
     assert_eq!(memory.used(), 0);
     (1..=3).for_each(|number| assert_readable(&mut rig, number));
-    assert!(memory.used_for(Purpose::ReadWindows) >= 256 << 10, "{memory:?}");
+    assert!(memory.used_for(Purpose::ReadWindows) >= 64 << 10, "{memory:?}");
     rig.close_roughly();
     assert_eq!(memory.used(), 0);
 }
@@ -108,4 +108,61 @@ fn a_store_that_is_opened_under_pressure_keeps_no_block() {
     rig.cache_bytes = 1 << 10;
     rig.lose_index();
     assert_eq!((rig.loaded(), budget(&mut rig).used()), (vec![], 0));
+}
+
+#[test]
+fn directories_are_freed_only_beyond_half_of_the_budget() {
+    let mut rig = Rig::small(64 << 10, |_| {});
+    (rig.cache_bytes, rig.summaries_from) = (64 << 10, 0);
+    rig.reopen();
+    (0..2_000).for_each(|number| _ = rig.put(&format!("s.{number}"), &"x".repeat(200)));
+    rig.sum_up();
+    rig.reopen();
+    let memory = budget(&mut rig);
+    let directories = || memory.used_for(Purpose::IndexDirectories);
+    let held = directories();
+    assert!(held > 0);
+
+    let mut of_others = memory.charge(Purpose::IndexDirectories);
+    let limit = memory.directory_limit();
+    for (others, kept) in [(limit - held, held), (2 * limit, 0)] {
+        of_others.set(others);
+        let now = rig.time();
+        assert!(rig.store().eviction_rank(now).is_some());
+        rig.store().release_memory();
+        assert_eq!(directories() - others, kept);
+    }
+
+    // A search works without room for directories, and keeps them again when there is room.
+    for (others, keeps) in [(2 * limit, false), (limit, true)] {
+        of_others.set(others);
+        rig.unload();
+        let found = rig.store().load_next(&filter("s.700"), seq(1)).unwrap();
+        assert_eq!(found.sequence(), seq(701));
+        assert_eq!(directories() > others, keeps);
+    }
+}
+
+/// Each search of a small stream loaded its last block, which the next round trimmed again.
+#[test]
+fn under_pressure_only_the_first_search_loads_the_last_block() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    (1..=200).for_each(|number| _ = rig.put(&format!("s.{number}"), &"x".repeat(4_000)));
+    let memory = budget(&mut rig);
+    let mut of_others = memory.charge(Purpose::Blocks);
+    of_others.set(memory.limit());
+    assert!(memory.begin_round(rig.time()));
+
+    let reads = [10, 100, 30, 199, 120].map(|number| {
+        rig.store().release_to(100_000, None);
+        rig.bytes_read_by(|rig| {
+            let found = rig.store().load_next(&filter(&format!("s.{number}")), seq(2)).unwrap();
+            assert_eq!(found.sequence(), seq(number));
+        })
+    });
+    assert!(reads[1..].iter().all(|it| *it < 100_000), "{reads:?}");
+
+    assert_eq!(rig.put("s.10", "x"), 201);
+    let found = rig.store().load_next(&filter("s.10"), seq(11)).unwrap();
+    assert_eq!(found.sequence(), seq(201));
 }

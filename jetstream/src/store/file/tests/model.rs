@@ -509,6 +509,13 @@ fn store_that_releases_its_memory_behaves_like_its_model() {
         for number in 1..=STEPS {
             let context = format!("seed {seed} step {number}");
             assert!(step(&mut rig, &mut model, &mut history, &mut random).is_ok(), "{context}");
+            if seed.is_multiple_of(2) {
+                // Under pressure, searches index the last block too.
+                let memory = rig.store().cache.budget().clone();
+                let mut of_others = memory.charge(crate::memory_budget::Purpose::Blocks);
+                of_others.set(memory.limit());
+                memory.begin_round(rig.time());
+            }
             rig.store().release_to(random.below(3) * random.below(400), None);
             // A check loads the blocks again, so most steps must do without.
             if number.is_multiple_of(6) {
