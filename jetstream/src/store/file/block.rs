@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::cache::BlockUse;
 use super::encryption::AssetKey;
-use super::index_db::IndexedSubjects;
+use super::index_search::BlockSearch;
 use super::message_table::{MessageTable, Outline};
 use super::point_read::Marks;
 use super::record::{
@@ -25,7 +25,6 @@ use super::record::{
 use super::scan::{ScanItem, scan_verified};
 use super::sketch::{self, Sketch, Wanted};
 use super::subject_index::{Slots, SubjectHash, SubjectIndex};
-use super::subject_sequences::SubjectSequences;
 use crate::disk::DiskFile;
 use crate::store::seqset::SequenceSet;
 use crate::util::work_counter;
@@ -49,39 +48,74 @@ const SKETCHES_FOR_A_RECORD: usize = 32;
 const TAIL_CAPACITY: usize = super::FLUSH_THRESHOLD as usize + (16 << 10);
 /// Tails that are kept for blocks to come: those of one block of the largest size.
 const SPARE_TAILS: usize = super::MAX_BLOCK_SIZE as usize / super::FLUSH_THRESHOLD as usize;
+/// The capacity of the first tail after a pause. A server may have thousands of quiet streams.
+const FIRST_TAIL_CAPACITY: usize = 4 << 10;
 
-/// Buffers of evicted and dropped blocks, reused for new records because fresh memory costs more
-/// than writing to it.
+/// The source of a store's tails. Buffers of evicted and dropped blocks are reused for new records,
+/// because fresh memory costs more than writing to it.
 #[derive(Debug, Default)]
-pub(super) struct SpareTails(Vec<BytesMut>);
+pub(super) struct SpareTails {
+    tails: Vec<BytesMut>,
+    /// The capacity of the last new tail. The next tail doubles it, up to [`TAIL_CAPACITY`].
+    last_capacity: usize,
+    /// A tail was taken since the last call of [`SpareTails::take_change`].
+    has_changed: bool,
+}
 
 impl SpareTails {
     fn take(&mut self, len: usize) -> BytesMut {
-        match self.0.pop() {
-            Some(tail) if len <= TAIL_CAPACITY => tail,
-            _ => BytesMut::with_capacity(TAIL_CAPACITY.max(len)),
+        self.has_changed = true;
+        if len <= TAIL_CAPACITY
+            && let Some(tail) = self.tails.pop()
+        {
+            self.last_capacity = TAIL_CAPACITY;
+            return tail;
         }
+        let capacity = (2 * self.last_capacity).max(len).clamp(FIRST_TAIL_CAPACITY, TAIL_CAPACITY);
+        self.last_capacity = capacity;
+        BytesMut::with_capacity(capacity.max(len))
+    }
+
+    /// Whether the last tail was smaller than a busy stream's.
+    fn is_growing(&self) -> bool {
+        self.last_capacity < TAIL_CAPACITY
+    }
+
+    /// Whether a tail was taken since the last call.
+    pub(super) fn take_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
+    }
+
+    /// The bytes of the spare buffers.
+    pub(super) fn memory(&self) -> usize {
+        self.tails.len() * TAIL_CAPACITY
     }
 
     /// Keeps the memory of a segment, if nobody reads it any more and it has the size of a tail.
     fn keep(&mut self, segment: Bytes) {
-        if self.0.len() < SPARE_TAILS
+        if self.tails.len() < SPARE_TAILS
             && let Ok(mut tail) = segment.try_into_mut()
         {
             tail.clear();
             if tail.try_reclaim(TAIL_CAPACITY) && tail.capacity() <= 2 * TAIL_CAPACITY {
-                self.0.push(tail);
+                self.tails.push(tail);
             }
         }
     }
 
+    /// Frees the spare buffers.
+    pub(super) fn free(&mut self) {
+        self.tails = Vec::new();
+    }
+
+    /// Frees the spare buffers, and starts again with a small tail.
     pub(super) fn clear(&mut self) {
-        self.0 = Vec::new();
+        *self = SpareTails::default();
     }
 
     #[cfg(test)]
     pub(super) fn count(&self) -> usize {
-        self.0.len()
+        self.tails.len()
     }
 }
 
@@ -128,28 +162,8 @@ pub(super) struct Block {
     /// The table of its summary, which is cached in place of `loaded` for work without payloads.
     pub table: Option<Box<MessageTable>>,
     pub usage: BlockUse,
-    /// The block's messages per subject, as they were last counted.
-    pub counted: Option<Counted>,
-    /// The sorted hashes of all its subjects, and maybe of removed ones, once a search has had to
-    /// pass the block.
-    pub subject_hashes: Option<Box<[SubjectHash]>>,
-    /// Where its subjects are, once a large bucket has searched the block.
-    pub subject_sequences: Option<SubjectSequences>,
+    pub search: BlockSearch,
 }
-
-/// How many messages of each subject a block had, so that the next consumer with a filter need not
-/// load it to count its pending messages.
-#[derive(Debug)]
-pub(super) struct Counted {
-    /// The block's message count and last sequence at that time. Any removal or append changes one
-    /// of them.
-    messages: u64,
-    last: u64,
-    subjects: Box<[(Box<[u8]>, u64)]>,
-}
-
-/// The maximum number of subjects whose counts are kept while a block is not loaded.
-const MAX_COUNTED: usize = 256;
 
 impl Block {
     /// Whether the file has bytes that are not durable.
@@ -184,9 +198,7 @@ impl Block {
             loaded: None,
             table: None,
             usage: BlockUse::default(),
-            counted: None,
-            subject_hashes: None,
-            subject_sequences: None,
+            search: BlockSearch::default(),
         }
     }
 
@@ -255,42 +267,6 @@ impl Block {
         bytes
     }
 
-    /// How many of its messages match, if the subjects are known from before.
-    pub(super) fn count_known(&self, matches: impl Fn(&[u8]) -> bool) -> Option<u64> {
-        let subjects = self.counts()?.subjects.iter();
-        Some(subjects.filter(|(subject, _)| matches(subject)).map(|(_, count)| count).sum())
-    }
-
-    fn counts(&self) -> Option<&Counted> {
-        let holds = (self.messages, self.last.seq);
-        self.counted.as_ref().filter(|counted| (counted.messages, counted.last) == holds)
-    }
-
-    /// Keeps the numbers of a loaded block's subjects, if they are few.
-    pub(super) fn record_counts(&mut self) {
-        if self.counts().is_some() {
-            return;
-        }
-        let Some(loaded) = &mut self.loaded else { return };
-        let count = loaded.count_subjects();
-        if count > MAX_COUNTED {
-            return;
-        }
-        let mut subjects = Vec::with_capacity(count);
-        loaded.visit_subjects(|subject, messages| subjects.push((subject.into(), messages)));
-        let subjects = subjects.into_boxed_slice();
-        self.counted = Some(Counted { messages: self.messages, last: self.last.seq, subjects });
-    }
-
-    /// Does [`Block::record_counts`] with the live subjects from the block's summary.
-    pub(super) fn record_listed_counts(&mut self, listed: &IndexedSubjects) {
-        if listed.len() <= MAX_COUNTED as u64 {
-            let subjects =
-                listed.iter().map(|it| (Box::<[u8]>::from(it.subject), it.total)).collect();
-            self.counted = Some(Counted { messages: self.messages, last: self.last.seq, subjects });
-        }
-    }
-
     /// Makes the block empty behind its last sequence.
     pub(super) fn set_empty(&mut self) {
         self.messages = 0;
@@ -304,9 +280,7 @@ impl Block {
         self.raw_len = content.len() as u64;
         self.written = self.raw_len;
         self.last_checksum = trailing_checksum(content).unwrap_or_default();
-        // Or the messages that compactions have dropped would use up the room for these.
-        self.subject_hashes = None;
-        self.subject_sequences = None;
+        self.search.reset();
     }
 
     /// Whether all bytes of the block are loaded.
@@ -366,8 +340,6 @@ impl Block {
         self.highest_seq = self.highest_seq.max(record.seq);
         if record.kind == RecordKind::Message {
             self.is_without_ids = false;
-            self.subject_hashes = None;
-            self.subject_sequences = None;
             loaded.put_slot(record.seq, offset);
             self.marks.record(offset, record.seq);
             let slot = loaded.slot_from(record.seq);
@@ -382,6 +354,39 @@ impl Block {
         Some(len)
     }
 
+    /// Puts `content`, the records from file offset `start` on, before the records that are held.
+    /// `offsets` has the place of each live message in it. Returns `None`, and changes nothing,
+    /// unless the block then holds all live messages from the first of `offsets` on.
+    pub(super) fn extend_tail(
+        &mut self,
+        start: usize,
+        content: Bytes,
+        offsets: &[(u64, u32)],
+    ) -> Option<()> {
+        let (end, held_seq) = match &self.loaded {
+            Some(loaded) => (loaded.start, loaded.base),
+            None => (self.raw_len as usize, self.last.seq + 1),
+        };
+        let (base, _) = *offsets.first()?;
+        let span = held_seq.checked_sub(base).filter(|span| *span <= MAX_SPAN)?;
+        let missing = self.live_from(base).checked_sub(self.live_from(held_seq))?;
+        if start == 0 || start + content.len() != end || missing != offsets.len() as u64 {
+            return None;
+        }
+        let mut slots = vec![NO_RECORD; span as usize];
+        for &(seq, offset) in offsets {
+            *slots.get_mut(usize::try_from(seq.checked_sub(base)?).ok()?)? = offset;
+        }
+
+        let loaded = self.loaded.get_or_insert_with(|| Loaded::partial(end, held_seq));
+        slots.append(&mut loaded.offsets);
+        loaded.content.segments.insert(0, (start, content));
+        (loaded.start, loaded.base, loaded.offsets) = (start, base, slots);
+        loaded.subjects = None;
+        loaded.sketches = None;
+        Some(())
+    }
+
     /// Forgets the record of a sequence that is not live any more.
     pub(super) fn forget_slot(&mut self, seq: u64) {
         if let Some(loaded) = &mut self.loaded {
@@ -392,6 +397,7 @@ impl Block {
     /// Frees the loaded bytes, except those not written yet.
     pub(super) fn unload(&mut self) {
         self.table = None;
+        self.search.forget_matches();
         if self.pending() == 0 {
             self.loaded = None;
         } else if let Some(loaded) = &mut self.loaded {
@@ -399,9 +405,23 @@ impl Block {
         }
     }
 
+    /// Frees the loaded bytes, except the records that begin in the last `bytes`. A reader that
+    /// follows the writer needs those records next. Does nothing if records wait to be written.
+    pub(super) fn keep_newest(&mut self, bytes: usize) {
+        if self.pending() == 0 && self.loaded.as_mut().is_some_and(|it| !it.keep_newest(bytes)) {
+            self.loaded = None;
+        }
+    }
+
+    /// The bytes of memory that its records take, without any index.
+    pub(super) fn content_bytes(&self) -> usize {
+        self.loaded.as_ref().map_or(0, |loaded| loaded.content_bytes())
+    }
+
     /// As [`Block::unload`]; memory that records were appended to is used again.
     pub(super) fn recycle(&mut self, spare: &mut SpareTails) {
         self.table = None;
+        self.search.forget_matches();
         if self.pending() > 0 {
             self.unload();
         } else if let Some(Loaded { content: Content { segments, tail, .. }, .. }) =
@@ -412,15 +432,16 @@ impl Block {
         }
     }
 
-    /// Whether any of its bytes, or its table, are in memory.
+    /// Whether any of its bytes, its table or matches of a search are in memory.
     pub(super) fn is_cached(&self) -> bool {
-        self.loaded.is_some() || self.table.is_some()
+        self.loaded.is_some() || self.table.is_some() || self.search.has_matches()
     }
 
-    /// Bytes of memory that the loaded form and the table take.
+    /// Bytes of memory that the loaded form, the table and the matches take.
     pub(super) fn loaded_bytes(&self) -> usize {
         self.loaded.as_ref().map_or(0, Loaded::memory)
             + self.table.as_deref().map_or(0, MessageTable::memory)
+            + self.search.match_bytes()
     }
 }
 
@@ -557,11 +578,42 @@ impl Loaded {
         self.start = 0;
     }
 
+    fn content_bytes(&self) -> usize {
+        let Content { segments, tail, tail_start } = &self.content;
+        let list = segments.capacity() * size_of::<(usize, Bytes)>();
+        tail_start.saturating_sub(self.start) + tail.capacity() + list
+    }
+
+    /// See [`Block::keep_newest`]. Returns `false` if no record is left.
+    fn keep_newest(&mut self, bytes: usize) -> bool {
+        self.seal_tail();
+        let end = self.content.tail_start;
+        let from = end.saturating_sub(bytes);
+        let mut records = self.offsets.iter().filter(|it| **it != NO_RECORD).map(|it| *it as usize);
+        let start =
+            if from <= self.start { Some(self.start) } else { records.find(|it| *it >= from) };
+        let Some(start) = start.filter(|start| *start < end) else { return false };
+
+        // A slice would keep its whole buffer allocated.
+        let mut kept = Vec::with_capacity(end - start);
+        for (at, segment) in self.segments_from(start) {
+            kept.extend_from_slice(&segment[start.saturating_sub(at)..]);
+        }
+        if kept.len() != end - start {
+            // The file of a damaged block was shorter than its records.
+            return false;
+        }
+        self.content.segments = vec![(start, kept.into())];
+        self.content.tail = BytesMut::new();
+        self.drop_written(start);
+        self.offsets.shrink_to_fit();
+        true
+    }
+
     fn memory(&self) -> usize {
-        let held: usize = self.content.segments.iter().map(|(_, bytes)| bytes.len()).sum();
         let index = self.subjects.as_ref().map_or(0, SubjectIndex::memory);
         let sketches = self.sketches.as_ref().map_or(0, Vec::capacity);
-        held + self.content.tail.capacity() + (self.offsets.capacity() + sketches) * 4 + index
+        self.content_bytes() + (self.offsets.capacity() + sketches) * 4 + index
     }
 
     fn append(
@@ -573,9 +625,14 @@ impl Loaded {
     ) -> Option<(u32, Checksum)> {
         let len = usize::try_from(len).ok()?;
         if self.content.tail.capacity() - self.content.tail.len() < len {
-            // A new tail instead of a longer one: growing would copy what is there.
-            self.seal_tail();
-            self.content.tail = spare.take(len);
+            // A small tail moves, so that a flush still needs one write. A full-sized tail is
+            // sealed instead, because a busy stream must not copy its records.
+            if !spare.is_growing() || self.content.tail.len() + len > TAIL_CAPACITY {
+                self.seal_tail();
+            }
+            let mut tail = spare.take(self.content.tail.len() + len);
+            tail.extend_from_slice(&self.content.tail);
+            self.content.tail = tail;
         }
         let offset = self.content.tail_start + self.content.tail.len();
         let checksum = record.encode(&mut self.content.tail, hash)?;

@@ -27,12 +27,14 @@
 //! `last_sequences` (one search for many subjects), `summary_cache` (what recovery keeps),
 //! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
 //! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
-//! `takeover` (the index of a Go server), `subject_sequences` (a key's oldest value).
+//! `takeover` (the index of a Go server), `block_index`, `index_search`, `growing_index`
+//! (searching a block that is not loaded).
 
 mod append;
 pub mod archive;
 pub mod audit;
 mod block;
+mod block_index;
 mod block_scan;
 mod cache;
 mod checkpoint;
@@ -44,11 +46,13 @@ mod expiry;
 mod failure;
 mod files;
 mod full_disk;
+mod growing_index;
 mod point_read;
 // Checksums are most of the cost of storing; the module explains its unsafe code.
 #[allow(unsafe_code)]
 mod highway64;
 pub mod index_db;
+mod index_search;
 mod index_state;
 mod last_sequences;
 mod limits;
@@ -73,7 +77,6 @@ mod snapshot;
 mod sources;
 mod store;
 mod subject_index;
-mod subject_sequences;
 mod subject_totals;
 mod summaries;
 mod summary;
@@ -101,12 +104,14 @@ use self::files::Paths;
 use self::record::NamedHash;
 use crate::config::{StoreCompression, StreamConfig};
 use crate::disk::SharedDisk;
+use crate::memory_budget::MemoryBudget;
 use crate::store::age::AgeRule;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::read_budget::{COST_OF_VISIT, MAX_VISITED, ReadMeter};
 use crate::store::source_positions::SourcePositions;
 use crate::store::{RandomSource, StoreEffect};
 use crate::types::{StreamSequence, StreamState};
+use crate::util::meter::Meter;
 use crate::util::parallel::{ParallelFor, in_turn};
 use crate::util::time::{DateTime, Timestamp};
 
@@ -116,8 +121,6 @@ pub use self::raft_log::SuspendedLog;
 
 /// The largest block size that is accepted, in bytes.
 pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
-/// The default for `cache_bytes`: a stream up to this size may stay fully loaded.
-pub const DEFAULT_CACHE_BYTES: usize = 64 << 20;
 /// How long a loaded block stays without being read.
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
 /// The default for `summaries_from`. A smaller stream is quickly read, and its blocks mostly go soon.
@@ -136,10 +139,9 @@ pub struct FileStoreOptions {
     /// Bytes of a message block; 0 for the default of the stream's configuration. At most
     /// [`MAX_BLOCK_SIZE`].
     pub block_size: u64,
-    /// A stream up to this many bytes may stay fully loaded. A larger one keeps a fourth of this,
-    /// and up to eight times this while readers reload evicted blocks. One block is always kept,
-    /// even if it is larger.
-    pub cache_bytes: usize,
+    /// The budget for loaded blocks, buffers, read windows and indexes. By default the store has a
+    /// budget of its own.
+    pub memory: MemoryBudget,
     /// How long a loaded block stays without being read.
     pub cache_expire: Duration,
     /// Encryption at rest; `None` for files in the clear.
@@ -197,7 +199,7 @@ impl FileStoreOptions {
             is_log: false,
             synced_through: None,
             age_rule: AgeRule::Remove,
-            cache_bytes: DEFAULT_CACHE_BYTES,
+            memory: MemoryBudget::default(),
             cache_expire: DEFAULT_CACHE_EXPIRE,
             encryption: None,
             created,
@@ -274,6 +276,8 @@ pub struct FileStore {
     totals: Totals,
     blocks: VecDeque<Block>,
     subjects: SubjectTree<SubjectInfo>,
+    /// The memory of the indexes that the blocks keep.
+    index_bytes: Meter,
     lost: Lost,
     /// The index of the block of [`Store::unreadable`](crate::store::Store::unreadable).
     unreadable: Option<u32>,
@@ -428,6 +432,7 @@ impl FileStore {
         self.meter.spend_slowly(block.raw_len)?;
         self.settle_purge()?;
         let block = &mut self.blocks[position];
+        let load = self.cache.budget().begin_load(block.raw_len);
         self.cache.record_miss(block, now);
         let path = self.paths.block(block.index);
         let mut content =
@@ -455,6 +460,8 @@ impl FileStore {
         block.table = None;
         let damage = block.index_and_find_damage();
         let index = block.index;
+        // Handling damage loads further blocks.
+        drop(load);
         self.cache.arm(now);
         match damage {
             None => {}
@@ -485,6 +492,11 @@ impl FileStore {
     /// Loads a block whose subjects are then looked up in its index.
     fn load_for_index(&mut self, position: usize) -> StoreResult<()> {
         self.load_block(position)?;
+        self.pay_for_index(position)
+    }
+
+    /// Charges a quick read for a lookup among the loaded records of a block.
+    fn pay_for_index(&self, position: usize) -> StoreResult<()> {
         let loaded = self.blocks.get(position).and_then(|block| block.loaded.as_ref());
         let records = loaded.map_or(0, block::Loaded::unindexed);
         let cost = COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT;

@@ -148,6 +148,15 @@ impl Store for FileStore {
         let _ = self.check_open().and_then(|()| self.load_for(access));
     }
 
+    fn eviction_rank(&mut self, now: Timestamp) -> Option<u64> {
+        let rank = self.cache.rank(now.nanos());
+        (self.cache.holds_memory() || self.index_bytes.total() > 0).then_some(rank)
+    }
+
+    fn release_memory(&mut self) {
+        self.release_for_round();
+    }
+
     fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>> {
         self.load_message(sequence.get())
     }
@@ -568,5 +577,6 @@ impl FileStore {
             block.file = None;
             block.loaded = None;
         }
+        self.cache.count(&self.blocks);
     }
 }
