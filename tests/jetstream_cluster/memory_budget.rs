@@ -44,7 +44,7 @@ fn assert_within_formula(replicas: usize) {
     }
 
     let formula = BUDGET_TIMES * BUDGET + STREAMS * STREAM_BYTES + SHARDS * SHARD_BYTES;
-    for (n, process) in process.into_iter().enumerate() {
+    for (n, process) in process.iter().enumerate() {
         let grown = cluster[n].peak_resident_bytes() - process;
         println!("server {n} has grown by {} of {} MiB", grown / MIB, formula / MIB);
         assert!(grown < formula, "server {n} has grown by {grown} bytes");
@@ -54,6 +54,13 @@ fn assert_within_formula(replicas: usize) {
         assert!(report["evictions"].as_u64() > Some(0), "{report}");
         assert!(report["uses"]["write_buffers"].is_u64(), "{report}");
     }
+
+    // Startup reads the messages within the duplicate window of each stream.
+    cluster.kill(0);
+    cluster.launch(0);
+    cluster.wait_for_monitor(0, "/healthz", json!({ "status": "ok" }));
+    let grown = cluster[0].peak_resident_bytes() - process[0];
+    assert!(grown < formula, "startup has taken {grown} bytes");
 }
 
 #[test]

@@ -128,6 +128,8 @@ impl Dedupe {
             next = message.sequence().next();
         }
 
+        // Startup reads the ids of all streams before a round of the memory budget can begin.
+        store.release_memory();
         dedupe.expire(now);
         Ok(dedupe)
     }

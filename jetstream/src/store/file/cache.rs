@@ -82,6 +82,8 @@ struct Activity {
     /// When a round last found the store used.
     used_at: i64,
     is_idle: bool,
+    /// A round has ranked the store, and has yet to make the store release memory.
+    is_in_round: bool,
     /// The number of rounds that had begun when a reader last had to load a block.
     missed_in_round: u64,
     /// The index of that block, until a round has spared the block once.
@@ -296,6 +298,7 @@ impl BlockCache {
     /// and last those that have just loaded a block.
     pub(super) fn rank(&mut self, now: i64) -> u64 {
         let activity = &mut self.activity;
+        activity.is_in_round = true;
         if std::mem::take(&mut activity.is_used) {
             activity.used_at = now;
         }
@@ -484,8 +487,9 @@ impl FileStore {
     pub(super) fn release_for_round(&mut self) {
         self.release_directories();
         self.cache.count(&self.blocks);
-        // The reader that a block was loaded for may not have had its turn yet.
-        let missed = self.cache.activity.missed_block.take();
+        // In a round, the reader that a block was loaded for may not have had its turn yet.
+        let is_in_round = std::mem::take(&mut self.cache.activity.is_in_round);
+        let missed = self.cache.activity.missed_block.take().filter(|_| is_in_round);
         // Only a member that catches up reads a log.
         let allowance = if self.is_log { 0 } else { self.cache.allowance() };
         let keep = missed.filter(|_| allowance > 0).and_then(|it| self.position_of_block(it));
