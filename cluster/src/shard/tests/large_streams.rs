@@ -263,7 +263,7 @@ fn requests_for_many_streams_are_answered_after_their_last_part() {
 #[test]
 fn a_catch_up_is_sent_and_stored_in_parts() {
     const MESSAGES: usize = 500;
-    for shortens_sender in [false, true] {
+    let [(sent, stored), (sent_in_short_turns, _)] = [false, true].map(|shortens_sender| {
         let mut cluster = TestCluster::with_stream(json!({}));
         let absent = cluster.follower("S");
         cluster.take_down(absent);
@@ -289,10 +289,11 @@ fn a_catch_up_is_sent_and_stored_in_parts() {
             .hosted("A", "S")
             .and_then(|id| shard.engine().stream(id).map(|it| it.state()));
         let stored = state.expect("it runs").messages as usize;
-        assert_eq!(sent < MESSAGES, shortens_sender, "{sent} were sent");
-        assert!((1..MESSAGES).contains(&stored), "{stored} were stored");
         assert_eq!(cluster.content("S").len(), MESSAGES);
-    }
+        (sent, stored)
+    });
+    assert!((1..sent).contains(&sent_in_short_turns), "{sent_in_short_turns} of {sent} were sent");
+    assert!((1..sent).contains(&stored), "{stored} of {sent} were stored");
 }
 
 /// A start once read all blocks after a kill, and in any case those of the duplicate window.

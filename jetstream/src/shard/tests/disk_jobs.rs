@@ -522,6 +522,9 @@ fn messages_expire_while_one_get_after_the_other_needs_a_task() {
     let config = r#","retention":"workqueue","max_age":10100000000000"#;
     let mut watched = cold_stream(config, |bench| add_blocks(bench, BLOCKS));
     for block in 0..BLOCKS {
+        // Without its index, a search must load the block.
+        let summary = format!("/js/$G/streams/S/msgs/{}.summary.fss", block + 1);
+        watched.disk.remove_file(summary.as_ref()).expect("a summary");
         let body = format!(r#"{{"seq":{},"next_by_subj":"*.0"}}"#, block * IN_BLOCK + 5);
         watched.ask("DIRECT.GET.S", &body);
     }

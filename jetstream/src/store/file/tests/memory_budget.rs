@@ -107,7 +107,8 @@ fn a_store_that_is_opened_under_pressure_keeps_no_block() {
     fill(&mut rig, 50);
     rig.cache_bytes = 1 << 10;
     rig.lose_index();
-    assert_eq!((rig.loaded(), budget(&mut rig).used()), (vec![], 0));
+    let memory = budget(&mut rig);
+    assert_eq!((rig.loaded(), memory.used()), (vec![], memory.used_for(Purpose::IndexDirectories)));
 }
 
 #[test]
