@@ -375,6 +375,14 @@ impl Watched {
         Watched { bench, disk, in_jobs: DiskWork::default() }
     }
 
+    /// Removes the indexes of the first `count` blocks, so that a search must load those blocks.
+    fn remove_indexes(&self, count: u64) {
+        for block in 1..=count {
+            let summary = format!("/js/$G/streams/S/msgs/{block}.summary.fss");
+            self.disk.remove_file(summary.as_ref()).expect("a summary");
+        }
+    }
+
     /// Checks that `action` has a job load a block, and itself reads no more than a few windows.
     pub(crate) fn check_loads_in_jobs(&mut self, what: &str, action: impl FnOnce(&mut Watched)) {
         let work = self.under_lock(action);
@@ -482,17 +490,21 @@ fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
     const BLOCKS: u64 = 10;
     let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
         bench.consumer("S", "c", r#","filter_subject":"*.7""#);
-        add_blocks(bench, BLOCKS);
+        for _ in 0..BLOCKS {
+            bench.request("S.7", "x");
+            add_blocks(bench, 1);
+        }
     });
+    watched.remove_indexes(BLOCKS);
     watched.bench.world.listeners.push("answer".to_owned());
     watched.bench.after(60);
     let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
-    watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
-    // The consumer searches from the first block on, and the replica's entries need one block each
-    // from the last on.
+    watched.ask("CONSUMER.MSG.NEXT.S.c", &BLOCKS.to_string());
+    // The consumer has a match in each block from the first on, and the replica's entries need one
+    // block each from the last on.
     let mut entries = (0..BLOCKS).rev().map(|n| StreamSequence::new(n * IN_BLOCK + 5)).peekable();
     let mut borrowers = String::new();
-    while borrowers.len() < 5 {
+    for _ in 0..100 {
         let Bench { engine, world, now, .. } = &mut watched.bench;
         engine.work(*now, world);
         let borrower = if engine.can_apply(id) { 'r' } else { 'c' };
@@ -512,7 +524,7 @@ fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
         }
         watched.bench.start_commit().iter().for_each(|job| watched.run(job));
     }
-    assert!(["rcrcr", "crcrc"].contains(&borrowers.as_str()), "{borrowers}");
+    assert!(borrowers.starts_with("rcrcr") || borrowers.starts_with("crcrc"), "{borrowers}");
 }
 
 /// Each get had the store lent before the maintenance was started, which then gave up.
@@ -521,10 +533,8 @@ fn messages_expire_while_one_get_after_the_other_needs_a_task() {
     const BLOCKS: u64 = 6;
     let config = r#","retention":"workqueue","max_age":10100000000000"#;
     let mut watched = cold_stream(config, |bench| add_blocks(bench, BLOCKS));
+    watched.remove_indexes(BLOCKS);
     for block in 0..BLOCKS {
-        // Without its index, a search must load the block.
-        let summary = format!("/js/$G/streams/S/msgs/{}.summary.fss", block + 1);
-        watched.disk.remove_file(summary.as_ref()).expect("a summary");
         let body = format!(r#"{{"seq":{},"next_by_subj":"*.0"}}"#, block * IN_BLOCK + 5);
         watched.ask("DIRECT.GET.S", &body);
     }
