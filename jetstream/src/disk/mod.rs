@@ -19,6 +19,7 @@ mod mounts;
 mod name;
 mod overlay;
 mod real;
+mod side_file;
 #[cfg(any(test, feature = "sim"))]
 mod sim;
 
@@ -40,6 +41,7 @@ pub use mounts::sync_store_dir;
 pub use name::{FileName, STORE_DIR_NAME, is_file_name, shown_path};
 pub use overlay::{OverlayDisk, Scratch};
 pub use real::RealDisk;
+pub use side_file::SideFile;
 #[cfg(any(test, feature = "sim"))]
 pub use sim::{Fault, SimDisk, SyncCounts};
 

@@ -6,18 +6,17 @@
 
 use crate::shard::ClusterContext;
 use jetstream::config::StorageType;
-use jetstream::disk::write_new;
+use jetstream::disk::{SideFile, write_new};
 use jetstream::problem::Kind;
 use jetstream::shard::{Level, Shard, StreamId};
 use std::path::PathBuf;
-
-const FILE: &str = "emptied.db";
 
 /// Has a stream report that it was emptied, also after a restart.
 pub(crate) fn record(id: StreamId, cause: String, cx: &mut ClusterContext<'_>) {
     let saved = cx.engine.stream(id).map(|stream| stream.encode_loss(&cause, cx.now));
     if let Some((path, saved)) = path_of(id, cx.engine).zip(saved)
-        && let Err(error) = write_new(cx.engine.disk().as_ref(), &path, &saved)
+        && let Err(error) =
+            write_new(cx.engine.disk().as_ref(), &path, &SideFile::Emptied.encode(&saved))
     {
         cx.out.log(Level::Warn, &format!("Could not write {}: {error}", path.display()));
     }
@@ -30,7 +29,9 @@ pub(crate) fn recall(id: StreamId, cx: &mut ClusterContext<'_>) {
     let Some(saved) = cx.engine.disk().read_if_exists(&path).transpose() else { return };
     let now = cx.now;
     let Some(stream) = cx.engine.replica(id) else { return };
-    let recalled = saved.and_then(|saved| stream.recall_loss(Kind::StreamEmptied, &saved, now));
+    let recalled = saved.and_then(|file| {
+        stream.recall_loss(Kind::StreamEmptied, SideFile::Emptied.decode(&file)?, now)
+    });
     if let Err(error) = recalled {
         cx.out.log(Level::Warn, &format!("Could not read {}: {error}", path.display()));
     }
@@ -39,5 +40,6 @@ pub(crate) fn recall(id: StreamId, cx: &mut ClusterContext<'_>) {
 /// The file of a stream; one in memory has none.
 fn path_of(id: StreamId, engine: &Shard) -> Option<PathBuf> {
     let stream = engine.stream(id).filter(|it| it.config().storage == StorageType::File)?;
-    Some(engine.files().stream_dir(stream.account(), &stream.config().name).join(FILE))
+    let dir = engine.files().stream_dir(stream.account(), &stream.config().name);
+    Some(SideFile::Emptied.path(&dir))
 }

@@ -8,13 +8,11 @@
 //! [`ScaleDownMarker::clear`].
 
 use crate::meta::convergence::Asset;
-use jetstream::disk::{Durability, SharedDisk, remove_file_if_exists};
+use jetstream::disk::{Durability, SharedDisk, SideFile, remove_file_if_exists};
 use jetstream::shard::{Shard, Unusable};
 use jetstream::store::error::StoreResult;
 use jetstream::store::file::disk_error;
 use std::path::PathBuf;
-
-const FILE: &str = "last-log";
 
 pub(crate) struct ScaleDownMarker {
     disk: SharedDisk,
@@ -33,11 +31,14 @@ impl ScaleDownMarker {
 
     /// The name of the log, if one is recorded.
     pub(crate) fn read(&self) -> Result<Option<String>, Unusable> {
-        let path = self.dir.join(FILE);
-        let content =
+        let path = SideFile::LastLog.path(&self.dir);
+        let file =
             self.disk.read_if_exists(&path).map_err(|error| Unusable::unreadable(&path, &error))?;
-        let damaged = |_| Unusable::Damaged(format!("{} names no log", path.display()));
-        content.map(String::from_utf8).transpose().map_err(damaged)
+        let Some(file) = file else { return Ok(None) };
+        match SideFile::LastLog.decode(&file).map(str::from_utf8) {
+            Ok(Ok(log)) => Ok(Some(log.to_owned())),
+            _ => Err(Unusable::Damaged(format!("{} names no log", path.display()))),
+        }
     }
 
     /// Records a log, and waits for the disk.
@@ -49,15 +50,16 @@ impl ScaleDownMarker {
         {
             return Ok(());
         }
+        let file = SideFile::LastLog.encode(log.as_bytes());
         let written =
-            self.disk.write_atomic(&self.dir.join(FILE), log.as_bytes(), Durability::Synced);
+            self.disk.write_atomic(&SideFile::LastLog.path(&self.dir), &file, Durability::Synced);
         written.map_err(|error| disk_error("write to", &self.dir, &error))
     }
 
     /// Removes the record without waiting for the disk, which is enough while its log stays in use.
     /// Returns whether there was one.
     pub(crate) fn remove(&self) -> StoreResult<bool> {
-        let path = self.dir.join(FILE);
+        let path = SideFile::LastLog.path(&self.dir);
         // A read-only file system refuses to remove even a file that it does not have.
         let removed = self
             .disk

@@ -2,20 +2,19 @@
 //!
 //! With a `sync_interval`, a power loss takes messages whose sequences clients, mirrors and sources
 //! have seen. The stream then goes on behind its reservation, so that no sequence stands for two
-//! messages. The file has two lines: the last reserved sequence, and the name of the
+//! messages. The [side file](SideFile) has two lines: the last reserved sequence, and the name of the
 //! [page cache](crate::disk::Disk::cache_id), which tells a kill from a power loss.
 //!
 //! Invariant: a sequence is acknowledged or delivered only when its message or its reservation is
 //! durable.
 
-use crate::disk::{Disk, DiskJob, SharedDisk};
+use crate::disk::{Disk, DiskJob, SharedDisk, SideFile};
 use crate::store::error::StoreResult;
 use crate::store::file::disk_error;
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::types::StreamSequence;
 use std::path::{Path, PathBuf};
 
-const FILE: &str = "reserved.db";
 /// The sequences of a first reservation. Each further one has twice as many, so that a slow stream
 /// gets a small gap, and a fast one seldom waits for a sync.
 const MIN_COUNT: u64 = 1 << 10;
@@ -48,20 +47,23 @@ impl Reservation {
         dir: &Path,
         stored: StreamSequence,
     ) -> StoreResult<StreamSequence> {
-        let path = dir.join(FILE);
+        let path = SideFile::Reserved.path(dir);
         let file = disk.read_if_exists(&path).map_err(|error| disk_error("read", &path, &error))?;
         let Some(file) = file else { return Ok(stored) };
         self.may_have_file = true;
 
-        let text = String::from_utf8_lossy(&file);
+        // A damaged file counts as the largest reservation.
+        let largest = stored.get().saturating_add(MAX_COUNT).min(MAX_SEQUENCE);
+        let Ok(content) = SideFile::Reserved.decode(&file) else {
+            return Ok(stored.max(largest.into()));
+        };
+        let text = String::from_utf8_lossy(content);
         let mut lines = text.lines();
         let last: Option<u64> = lines.next().and_then(|line| line.parse().ok());
         if disk.cache_id(dir).is_some_and(|cache| lines.next() == Some(&*cache)) {
             return Ok(stored);
         }
-        // A damaged file counts as the largest reservation.
-        let last = last.unwrap_or(stored.get().saturating_add(MAX_COUNT));
-        Ok(stored.max(last.min(MAX_SEQUENCE).into()))
+        Ok(stored.max(last.unwrap_or(largest).min(MAX_SEQUENCE).into()))
     }
 
     /// Returns a function that reserves the sequences up to `needed` and more, and waits for the
@@ -77,7 +79,8 @@ impl Reservation {
         let last = needed.get().saturating_add(self.count);
         move || {
             let content = format!("{last}\n{}\n", disk.cache_id(&dir).unwrap_or_default());
-            let files = vec![(dir.join(FILE), content.into_bytes())];
+            let file = SideFile::Reserved.encode(content.as_bytes());
+            let files = vec![(SideFile::Reserved.path(&dir), file)];
             let mut job = DiskJob::default();
             job.replace_together(disk, dir, files);
             job.run().is_ok().then_some(last.into())
@@ -93,7 +96,7 @@ impl Reservation {
     /// then.
     pub(super) fn release(&mut self, disk: &SharedDisk, dir: PathBuf, job: &mut DiskJob) {
         *self = Reservation::default();
-        job.remove_file(disk.clone(), dir.join(FILE));
+        job.remove_file(disk.clone(), SideFile::Reserved.path(&dir));
         job.sync_dir(disk.clone(), dir);
     }
 }

@@ -13,8 +13,7 @@ use super::retention::Release;
 use super::store_jobs::{Cost, Moment, StoreHandle};
 use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy, StorageType};
 use crate::consumer::OUTDATED_THRESHOLD;
-use crate::disk::{DiskJob, Durability, SharedDisk};
-use crate::shard::recovery::paths;
+use crate::disk::{DiskJob, Durability, SharedDisk, SideFile};
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::{Level, ShardContext, StreamEntry};
 use crate::store::Store;
@@ -55,7 +54,11 @@ impl Record {
     }
 
     fn encode(&self) -> Vec<u8> {
-        serde_json::json!(self).to_string().into_bytes()
+        SideFile::Kept.encode(serde_json::json!(self).to_string().as_bytes())
+    }
+
+    fn decode(file: &[u8]) -> io::Result<Record> {
+        Ok(serde_json::from_slice(SideFile::Kept.decode(file)?)?)
     }
 }
 
@@ -140,7 +143,7 @@ pub(crate) fn save_restored(
         return Ok(());
     }
     let record = Record { through, ..Record::default() };
-    disk.write_atomic(&paths::kept_messages(dir), &record.encode(), Durability::Synced)
+    disk.write_atomic(&SideFile::Kept.path(dir), &record.encode(), Durability::Synced)
 }
 
 /// Sets the [`KeptMessages`] of a stream that begins to run unreplicated.
@@ -324,7 +327,7 @@ pub(super) fn update(store: StoreHandle<'_>, cx: &mut ShardContext<'_>) {
 fn job_for(entry: &StreamEntry, record: Option<&Record>, cx: &ShardContext<'_>) -> DiskJob {
     let disk = cx.files.disk().clone();
     let dir = cx.files.stream_dir(&entry.account, &entry.name);
-    let path = paths::kept_messages(&dir);
+    let path = SideFile::Kept.path(&dir);
     let mut job = DiskJob::default();
     if let Some(record) = record {
         job.replace_together(disk, dir, vec![(path, record.encode())]);
@@ -339,9 +342,9 @@ fn read(entry: &StreamEntry, cx: &mut ShardContext<'_>) -> Option<Record> {
     if entry.stream.config().storage != StorageType::File {
         return None;
     }
-    let path = paths::kept_messages(&cx.files.stream_dir(&entry.account, &entry.name));
+    let path = SideFile::Kept.path(&cx.files.stream_dir(&entry.account, &entry.name));
     let file = cx.files.disk().read_if_exists(&path).transpose()?;
-    let record = file.and_then(|file| serde_json::from_slice(&file).map_err(io::Error::from));
+    let record = file.and_then(|file| Record::decode(&file));
     Some(record.unwrap_or_else(|error| {
         cx.out.log(Level::Warn, &format!("Could not read {}: {error}", path.display()));
         Record { through: StreamSequence::MAX, ..Record::default() }

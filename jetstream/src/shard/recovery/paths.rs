@@ -3,7 +3,7 @@
 //! Invariant: they are those of a Go server, so that either can take over the other's directory.
 //! A name becomes part of a path only as a [`FileName`].
 
-use crate::disk::FileName;
+use crate::disk::{FileName, SideFile};
 use std::path::{Path, PathBuf};
 
 /// The label under which the directory of a purged account is hidden until it is removed.
@@ -61,18 +61,14 @@ pub(crate) fn restore_point(stream: &Path) -> PathBuf {
     stream.join("restored.db")
 }
 
-/// The file that says which messages a start may remove.
-pub(crate) fn kept_messages(stream: &Path) -> PathBuf {
-    stream.join("kept.db")
-}
-
 /// Whether a server gives this name to an entry of a stream's directory.
 pub(crate) fn is_entry_of_stream(name: &str) -> bool {
-    let files = ["meta.inf", "meta.sum", "meta.key", "last-log", "_test_"];
-    let records = ["sources.db", "lost.db", "restored.db", "reserved.db", "kept.db", "emptied.db"];
+    let files = ["meta.inf", "meta.sum", "meta.key", "sources.db", "restored.db", "_test_"];
     let dirs = ["msgs", "__msgs__", "__new_msgs__", "obs", "obs.bad", "batches"];
     let name = name.trim_end_matches(".tmp");
-    files.contains(&name) || records.contains(&name) || dirs.contains(&name)
+    files.contains(&name)
+        || dirs.contains(&name)
+        || SideFile::ALL.iter().any(|file| file.name() == name)
 }
 
 /// The directory of a stream's unfinished batches.

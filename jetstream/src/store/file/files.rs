@@ -10,7 +10,8 @@ use super::compression::{self, CompressionError};
 use super::encryption::AssetKey;
 use super::record::{NamedHash, Record};
 use crate::disk::{
-    DirEntry, Disk, DiskFile, Durability, OpenMode, if_exists, is_exhausted, is_full, read_full_at,
+    DirEntry, Disk, DiskFile, Durability, OpenMode, SideFile, if_exists, is_exhausted, is_full,
+    read_full_at,
 };
 use crate::store::error::{StoreError, StoreResult};
 
@@ -66,7 +67,7 @@ impl Paths {
     }
 
     pub(super) fn lost_db(&self) -> PathBuf {
-        self.dir.join("lost.db")
+        SideFile::Lost.path(&self.dir)
     }
 
     pub(super) fn consumers(&self) -> PathBuf {

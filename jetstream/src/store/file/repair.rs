@@ -15,7 +15,7 @@ use super::purge::each_record;
 use super::record::{NewRecord, RecordKind};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::{FileStore, SubjectInfo};
-use crate::disk::{remove_file_if_exists, replace_together};
+use crate::disk::{SideFile, remove_file_if_exists, replace_together};
 use crate::headers;
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
@@ -77,7 +77,7 @@ impl FileStore {
         let path = self.paths.lost_db();
         let Some(file) = self.read_file(&path)? else { return Ok(()) };
         self.lost.was_on_disk = true;
-        let Ok((set, _)) = SequenceSet::decode(&file) else {
+        let Ok(Ok((set, _))) = SideFile::Lost.decode(&file).map(SequenceSet::decode) else {
             self.warn(format!("{} is damaged: lost messages count as deleted", path.display()));
             return Ok(());
         };
@@ -99,8 +99,9 @@ impl FileStore {
         let written = if self.lost.sequences.is_empty() {
             remove_file_if_exists(self.disk.as_ref(), &path).map(|_| ())
         } else {
-            let mut file = Vec::new();
-            self.lost.sequences.iter().copied().collect::<SequenceSet>().encode_into(&mut file);
+            let mut set = Vec::new();
+            self.lost.sequences.iter().copied().collect::<SequenceSet>().encode_into(&mut set);
+            let file = SideFile::Lost.encode(&set);
             replace_together(self.disk.as_ref(), &self.paths.dir, &[(path.clone(), file)])
         };
         if let Err(error) = written {
