@@ -8,6 +8,7 @@ use jetstream::consumer::{
     AckFormat, AlwaysInterested, Budget, Consumer, ConsumerContext, ConsumerEffect, FilterIndex,
     NewConsumer, Turn,
 };
+use jetstream::store::lease::StoreRef;
 use jetstream::store::memory::MemoryStore;
 use jetstream::store::{NewMessage, Store};
 use jetstream::types::{MessageTtl, StreamSequence};
@@ -87,7 +88,12 @@ fn consumer(store: &mut MemoryStore, config: ConsumerConfig, seed: u64) -> Consu
         active: true,
         recovering: false,
     };
-    let mut turn = Turn { store, interest: &AlwaysInterested, visible: VISIBLE, now: NOW };
+    let mut turn = Turn {
+        store: StoreRef::Free(store),
+        interest: &AlwaysInterested,
+        visible: VISIBLE,
+        now: NOW,
+    };
     let mut consumer = Consumer::new(&mut turn, new).expect("a consumer");
     while consumer.poll_effect().is_some() {}
     consumer
@@ -95,7 +101,12 @@ fn consumer(store: &mut MemoryStore, config: ConsumerConfig, seed: u64) -> Consu
 
 /// Asks for everything, a thousand messages at a time; acknowledges what came.
 fn drain(store: &mut MemoryStore, consumer: &mut Consumer, acknowledges: bool) -> usize {
-    let mut turn = Turn { store, interest: &AlwaysInterested, visible: VISIBLE, now: NOW };
+    let mut turn = Turn {
+        store: StoreRef::Free(store),
+        interest: &AlwaysInterested,
+        visible: VISIBLE,
+        now: NOW,
+    };
     let mut replies = Vec::new();
     let mut total = 0;
     loop {
@@ -245,7 +256,7 @@ fn many_consumers(criterion: &mut Criterion) {
                     let consumer = &mut consumers[id];
                     consumer.stored(sequence.into(), subject.as_bytes());
                     let mut turn = Turn {
-                        store: &mut store,
+                        store: StoreRef::Free(&mut store),
                         interest: &AlwaysInterested,
                         visible: VISIBLE,
                         now: NOW,

@@ -48,7 +48,7 @@ impl Replay<'_> {
     ) -> Result<Replayed, Failure> {
         stream.replicate(QueueLimits::default(), now);
         // No peer will send lost messages, so readers must not wait for them.
-        stream.store().set_replicated(false);
+        stream.store().with(|store| store.set_replicated(false));
         let stored = stream.last_sequence();
         let mut replay = Replay { stream, stored, found: Replayed::default(), now };
 
@@ -73,7 +73,7 @@ impl Replay<'_> {
 
     fn follow(&mut self, snapshot: &[u8]) -> Result<(), Failure> {
         let state = ReplicatedState::decode(snapshot)?;
-        remove_absent(self.stream.store(), &state)?;
+        self.stream.store().with(|store| remove_absent(store, &state))?;
         self.stream.follow_snapshot(&state, self.now);
         self.skip_missing(state.last)?;
         self.settle()
@@ -126,8 +126,8 @@ impl Replay<'_> {
                 Err(NotApplied::Failed(error)) => return Err(error.into()),
                 Err(NotApplied::Missing(last)) => self.skip_missing(last)?,
                 Err(NotApplied::Limits(limits)) => {
-                    let store = self.stream.store();
-                    store.update_config(limits.applied_to(store.config()), self.now)?;
+                    let config = limits.applied_to(self.stream.store().config());
+                    self.stream.store().with(|store| store.update_config(config, self.now))?;
                 }
                 Err(NotApplied::Busy) => {}
             }
@@ -150,14 +150,21 @@ impl Replay<'_> {
             StreamOp::Expiry(expired) => {
                 stream.abandon_batch();
                 let expired = expired.up_to(stream.position());
-                stream.store().expire_through(expired).map_err(NotApplied::Failed)
+                stream
+                    .store()
+                    .with(|store| store.expire_through(expired))
+                    .map_err(NotApplied::Failed)
             }
             StreamOp::Delete(delete) => {
                 let sequence = StreamSequence::new(delete.sequence);
                 if stream.begin_removal(sequence)
-                    && stream.store().next_sequence_from(sequence) == Some(sequence)
+                    && stream.store().with(|store| store.next_sequence_from(sequence))
+                        == Some(sequence)
                 {
-                    stream.store().remove(sequence).map_err(NotApplied::Failed)?;
+                    stream
+                        .store()
+                        .with(|store| store.remove(sequence))
+                        .map_err(NotApplied::Failed)?;
                 }
                 Ok(())
             }
@@ -178,7 +185,7 @@ impl Replay<'_> {
     fn purge(&mut self, purge: &Purge) -> Result<(), NotApplied> {
         self.stream.begin_purge(self.now)?;
         let request = purge.for_store();
-        let purged = PurgedStore::of(self.stream.store(), &request);
+        let purged = self.stream.store().with(|store| PurgedStore::of(store, &request));
         self.stream.purge_applied(request, purged, self.now).map(drop).map_err(NotApplied::Failed)
     }
 
@@ -190,7 +197,7 @@ impl Replay<'_> {
             if let Some(error) = self.stream.write_error() {
                 return Err(error.clone().into());
             } else if let Some(request) = self.stream.take_rollup() {
-                let purged = PurgedStore::of(self.stream.store(), &request);
+                let purged = self.stream.store().with(|store| PurgedStore::of(store, &request));
                 self.stream.rolled_up(request, purged, self.now);
             } else if self.stream.has_more() {
                 self.stream.next_step(self.now);

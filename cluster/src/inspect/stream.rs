@@ -104,7 +104,7 @@ impl<'a> InspectedStream<'a> {
 
     /// The messages. Changes last only as long as this value.
     pub fn store(&mut self) -> &mut dyn Store {
-        self.stream.store()
+        self.stream.store().free().expect("an inspection has no jobs")
     }
 
     /// The messages for a backup.
@@ -112,7 +112,8 @@ impl<'a> InspectedStream<'a> {
     /// # Errors
     /// The store cannot be frozen.
     pub fn freeze(&mut self) -> StoreResult<Frozen> {
-        self.stream.store().freeze(&self.files.dir().join("export"))
+        let place = self.files.dir().join("export");
+        self.store().freeze(&place)
     }
 
     /// The name of the log that this server has of the stream, or of one of its consumers.
@@ -194,7 +195,7 @@ impl<'a> InspectedStream<'a> {
     }
 
     fn verify(&mut self, progress: Progress<'_>, findings: &mut Findings) -> Result<(), Failure> {
-        let store = self.stream.store();
+        let store = self.stream.store().free().expect("an inspection has no jobs");
         while let Some(effect) = store.poll_effect() {
             if let StoreEffect::Warn { text } = effect {
                 findings.note(self.place, format!("a start would log: {text}"));

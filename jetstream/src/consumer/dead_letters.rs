@@ -297,7 +297,9 @@ impl Consumer {
 
             let wanted = (&SubjectFilter::All, sequence);
             let load = |store: &mut dyn Store| load_known(store, sequence);
-            let Some(loaded) = letters.reading.look_up(turn.store, &mut allowance, wanted, load)
+            let Some(loaded) = turn
+                .store
+                .with(|store| letters.reading.look_up(store, &mut allowance, wanted, load))
             else {
                 letters.new.push_front(sequence);
                 // The driver looks for slow reads among the consumers that are ready.

@@ -12,6 +12,7 @@ use crate::consumer::store::pending_map::NEVER_DELIVERED;
 use crate::headers;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
+use crate::store::lease::StoreRef;
 use crate::store::message::StoredMessage;
 use crate::store::read_budget::ALLOWANCE;
 use crate::store::{Lookup, Search, Store};
@@ -385,7 +386,7 @@ impl Consumer {
                     self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
                     allowance.pass()?;
                 }
-                Err(error) => return Err(self.lookup_failed(&error, turn.store)),
+                Err(error) => return Err(self.lookup_failed(&error, &turn.store)),
             }
         }
 
@@ -412,7 +413,7 @@ impl Consumer {
                     self.skip(sequence);
                     allowance.pass()?;
                 }
-                Err(error) => return Err(self.lookup_failed(&error, turn.store)),
+                Err(error) => return Err(self.lookup_failed(&error, &turn.store)),
             }
         }
 
@@ -420,7 +421,9 @@ impl Consumer {
         let start = self.progress.next_stream;
         let search =
             |store: &mut dyn Store| store.search_next(filter, start, &mut allowance.search);
-        let found = self.reading.look_up(turn.store, &mut allowance.quick, (filter, start), search);
+        let found = turn.store.with(|store| {
+            self.reading.look_up(store, &mut allowance.quick, (filter, start), search)
+        });
         match found.ok_or(Stall::Searching)? {
             Ok(Search::Ended(Lookup::Found(message))) => {
                 Ok(Candidate { message, count: 1, origin: Origin::Stream })
@@ -435,7 +438,7 @@ impl Consumer {
                 self.reached_end(turn);
                 Err(Stall::Idle)
             }
-            Err(error) => Err(self.lookup_failed(&error, turn.store)),
+            Err(error) => Err(self.lookup_failed(&error, &turn.store)),
         }
     }
 
@@ -448,8 +451,8 @@ impl Consumer {
     ) -> Result<StoreResult<Option<StoredMessage>>, Stall> {
         let wanted = (&SubjectFilter::All, sequence);
         let left = &mut allowance.quick;
-        let found =
-            self.reading.look_up(turn.store, left, wanted, |store| load_known(store, sequence));
+        let load = |store: &mut dyn Store| load_known(store, sequence);
+        let found = turn.store.with(|store| self.reading.look_up(store, left, wanted, load));
         found.ok_or(Stall::Searching)
     }
 
@@ -509,7 +512,7 @@ impl Consumer {
                 Err(error) => {
                     // It stays pending, and is tried again when it expires.
                     self.redelivery.pop();
-                    return Err(self.lookup_failed(&error, turn.store));
+                    return Err(self.lookup_failed(&error, &turn.store));
                 }
                 Ok(None) => {
                     self.redelivery.pop();
@@ -521,7 +524,7 @@ impl Consumer {
         Ok(None)
     }
 
-    fn lookup_failed(&mut self, error: &StoreError, store: &dyn Store) -> Stall {
+    fn lookup_failed(&mut self, error: &StoreError, store: &StoreRef<'_>) -> Stall {
         if store.lost().is_some() {
             // Another replica sends the message again.
             return Stall::NotDurable;

@@ -81,6 +81,7 @@ use crate::problem::RecentCount;
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
+use crate::store::lease::StoreRef;
 use crate::store::limits::limit;
 use crate::types::{ConsumerSequence, StreamSequence};
 use crate::util::random::Random;
@@ -161,7 +162,7 @@ impl ReplyInterest for AlwaysInterested {
 /// The external state that a consumer needs during one call.
 pub struct Turn<'a> {
     /// The messages of the stream.
-    pub store: &'a mut dyn Store,
+    pub store: StoreRef<'a>,
     /// Subscription interest in the account.
     pub interest: &'a dyn ReplyInterest,
     /// The last sequence that may be delivered: later ones are not durable yet.

@@ -14,6 +14,7 @@ use super::{Consumer, Turn};
 use crate::config::{ConsumerConfig, DeliverPolicy};
 use crate::store::error::StoreResult;
 use crate::store::filter::{BYTES_OF_A_MATCH, SubjectFilter};
+use crate::store::lease::StoreRef;
 use crate::store::{Pending, Store};
 use crate::stream::LARGE;
 use crate::types::StreamSequence;
@@ -73,7 +74,8 @@ impl Count {
 
         let later = store.num_pending(self.from.max(list.resume.next()), &self.filter, false)?;
         // Only a purge takes the messages of a bulk removal off the list.
-        let listed = list.sequences.keys().filter(|sequence| !is_gone(store, **sequence)).count();
+        let mut store = StoreRef::Free(store);
+        let listed = list.sequences.keys().filter(|it| !is_gone(&mut store, **it)).count();
         Ok(Pending { total: later.total + listed as u64, ..later })
     }
 
@@ -95,7 +97,7 @@ impl Count {
     }
 
     /// Whether counting may take long, or wait for a job that has the store.
-    pub fn takes_long(&self, store: &dyn Store) -> bool {
+    pub fn takes_long(&self, store: &StoreRef<'_>) -> bool {
         let listed = self.skip_list.as_ref().map_or(0, |list| list.sequences.len() as u64);
         let is_by_subject = !self.filter.is_all() || self.last_per_subject;
         store.is_leased()
@@ -230,7 +232,7 @@ impl Consumer {
         {
             let counted = Counted::clone(prepared);
             self.set_count(counted);
-        } else if count.takes_long(turn.store) {
+        } else if count.takes_long(&turn.store) {
             self.is_count_stale = true;
         } else {
             self.count_pending(turn);
@@ -239,7 +241,8 @@ impl Consumer {
 
     /// Counts the messages to be delivered anew.
     pub(super) fn count_pending(&mut self, turn: &mut Turn<'_>) {
-        let counted = self.count_from(self.progress.next_stream).of(turn.store);
+        let count = self.count_from(self.progress.next_stream);
+        let counted = turn.store.with(|store| count.of(store));
         self.set_count(counted);
     }
 
@@ -261,7 +264,7 @@ impl Consumer {
 
     /// What a bulk removal costs for the consumer's filters, in notifications: each is compared
     /// with that of a purge, and a small stream is counted at once.
-    pub(crate) fn cost_of_filters(&self, store: &dyn Store) -> usize {
+    pub(crate) fn cost_of_filters(&self, store: &StoreRef<'_>) -> usize {
         let compared: usize =
             self.config().filters().map(|filter| 1 + filter.len() / BYTES_OF_A_MATCH).sum();
         if store.is_leased()

@@ -122,7 +122,7 @@ impl Consumer {
         let sequence = if let Ok(sequence) = start.parse::<u64>() {
             StreamSequence::new(sequence)
         } else if let Ok(time) = DateTime::parse(start) {
-            turn.store.sequence_from_time(time.to_timestamp())?
+            turn.store.with(|store| store.sequence_from_time(time.to_timestamp()))?
         } else {
             // No server has written this value.
             return Ok(None);
@@ -228,8 +228,10 @@ impl Consumer {
             DeliverPolicy::ByStartSequence => Ok(()),
             DeliverPolicy::ByStartTime => {
                 let time = self.time_of_reset_check().unwrap_or_default();
-                let first =
-                    turn.store.sequence_from_time(time).map_err(|_| "the stream cannot be read")?;
+                let first = turn
+                    .store
+                    .with(|store| store.sequence_from_time(time))
+                    .map_err(|_| "the stream cannot be read")?;
                 if sequence < first { Err("below start time") } else { Ok(()) }
             }
             _ => Err("not allowed"),

@@ -9,6 +9,7 @@ use crate::store::Store;
 use crate::store::error::StoreResult;
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
+use crate::store::lease::StoreRef;
 use crate::store::read_budget::{ALLOWANCE, quickly};
 use crate::stream::LARGE;
 use crate::types::StreamSequence;
@@ -71,9 +72,6 @@ impl Consumer {
 
     /// Whether a new consumer's searches fit into a turn. It tries them, which loads no block.
     pub fn starts_quickly(config: &ConsumerConfig, store: &mut dyn Store) -> bool {
-        if store.is_leased() {
-            return false;
-        }
         let state = store.fast_state();
         let filter = SubjectFilter::any(config.filters());
         if filter.cost_of(state.messages) < LARGE || !Consumer::searches_at_start(config) {
@@ -82,7 +80,8 @@ impl Consumer {
 
         let has_wildcard = config.filters().any(|filter| subject_has_wildcard(filter.as_bytes()));
         let search = |store: &mut dyn Store| {
-            let first = chosen_start(config, &filter, store, &mut None)?.max(state.first_seq);
+            let first = chosen_start(config, &filter, &mut StoreRef::Free(store), &mut None)?
+                .max(state.first_seq);
             store.num_pending(
                 first,
                 &filter,
@@ -130,7 +129,8 @@ impl Consumer {
             let state = ConsumerState { stream_end: missed, ..ConsumerState::default() };
             return Ok((missed <= last).then_some(state));
         }
-        let chosen = chosen_start(config, &SubjectFilter::any(config.filters()), store, &mut None)?;
+        let filter = SubjectFilter::any(config.filters());
+        let chosen = chosen_start(config, &filter, &mut StoreRef::Free(store), &mut None)?;
         Ok((missed < chosen).then(|| Progress::starting_at(missed).to_state()))
     }
 
@@ -163,7 +163,7 @@ impl Consumer {
     pub(super) fn select_start(&mut self, turn: &mut Turn<'_>) -> StoreResult<()> {
         let state = turn.store.fast_state();
         let chosen =
-            chosen_start(self.store.config(), &self.filter, turn.store, &mut self.skip_list)?;
+            chosen_start(self.store.config(), &self.filter, &mut turn.store, &mut self.skip_list)?;
         let config = self.config();
         // An explicit start sequence applies even if the stream has not reached it yet.
         let may_be_ahead = config.opt_start_seq > 0;
@@ -192,7 +192,7 @@ impl Consumer {
 fn chosen_start(
     config: &ConsumerConfig,
     filter: &SubjectFilter,
-    store: &mut dyn Store,
+    store: &mut StoreRef<'_>,
     skip_list: &mut Option<Box<SkipList>>,
 ) -> StoreResult<StreamSequence> {
     let state = store.fast_state();
@@ -204,13 +204,15 @@ fn chosen_start(
         DeliverPolicy::Last if filter.is_all() => state.last_seq,
         DeliverPolicy::Last => {
             let first = StreamSequence::new(1);
-            store.filtered_state(first, filter)?.last
+            store.with(|store| store.filtered_state(first, filter))?.last
         }
         DeliverPolicy::LastPerSubject if store.config().max_msgs_per_subject == 1 => {
             state.first_seq
         }
         DeliverPolicy::LastPerSubject => {
-            let list = SkipList::build(filter, StreamSequence::ZERO, state.last_seq, store)?;
+            let list = store.with(|store| {
+                SkipList::build(filter, StreamSequence::ZERO, state.last_seq, store)
+            })?;
             let first = list.sequences.keys().next().copied();
             if let Some(first) = first {
                 *skip_list = Some(Box::new(SkipList { first, ..list }));
@@ -219,12 +221,12 @@ fn chosen_start(
         }
         DeliverPolicy::ByStartTime => {
             let time = config.opt_start_time.map(|time| time.to_timestamp());
-            let from = store.sequence_from_time(time.unwrap_or_default())?;
+            let from = store.with(|store| store.sequence_from_time(time.unwrap_or_default()))?;
             if filter.is_all() {
                 return Ok(from);
             }
             // If all matching messages come after the start time, skip ahead to the first of them.
-            let first = store.filtered_state(state.first_seq, filter)?.first;
+            let first = store.with(|store| store.filtered_state(state.first_seq, filter))?.first;
             if first > from && first < state.last_seq { first } else { from }
         }
         DeliverPolicy::New | DeliverPolicy::ByStartSequence => state.last_seq.next(),

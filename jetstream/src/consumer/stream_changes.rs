@@ -6,8 +6,8 @@ use super::pending_scan::MAX_CHECKED_PER_TURN;
 use super::replicated::ConsumerOp;
 use super::{Consumer, Turn};
 use crate::config::{AckPolicy, RetentionPolicy};
-use crate::store::Store;
 use crate::store::filter::BYTES_OF_A_MATCH;
+use crate::store::lease::StoreRef;
 use crate::store::read_budget::quickly;
 use crate::types::StreamSequence;
 use crate::util::work_counter;
@@ -225,14 +225,14 @@ impl Consumer {
         }
 
         let part = (rest.0, next.map_or(rest.1, Excluded));
-        let mut is_purged = |stream: &StreamSequence| look && is_gone(turn.store, *stream);
+        let mut is_purged = |stream: &StreamSequence| look && is_gone(&mut turn.store, *stream);
         let pending = progress.pending.range(part).map(|(stream, _)| *stream);
         let mut gone: Vec<StreamSequence> =
             pending.filter(|stream| (is_behind && *stream < first) || is_purged(stream)).collect();
         let redelivered = progress.redelivered.range(part).map(|(stream, _)| *stream);
         gone.extend(redelivered.filter(|stream| !look || is_purged(stream)));
         let mut exhausted = if is_replica { gone.clone() } else { Vec::new() };
-        exhausted.retain(|it| !progress.pending.contains_key(it) && is_gone(turn.store, *it));
+        exhausted.retain(|it| !progress.pending.contains_key(it) && is_gone(&mut turn.store, *it));
         work_counter::count(gone.len());
 
         for stream in &gone {
@@ -244,7 +244,7 @@ impl Consumer {
         }
         if is_replica && self.retention == RetentionPolicy::WorkQueue {
             // The jobs of a former filter are still stored, and must not count as acknowledged.
-            for &job in gone.iter().filter(|job| !is_gone(turn.store, **job)) {
+            for &job in gone.iter().filter(|job| !is_gone(&mut turn.store, **job)) {
                 self.store.drop_unacknowledged(job);
                 self.propose(ConsumerOp::Dropped(job));
             }
@@ -285,7 +285,7 @@ impl Consumer {
         let rest = list.sequences.range(list.purge_cursor..).map(|(stream, ())| *stream);
         let part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN).collect();
         work_counter::count(part.len());
-        for stream in part.iter().filter(|stream| is_gone(turn.store, **stream)) {
+        for stream in part.iter().filter(|stream| is_gone(&mut turn.store, **stream)) {
             list.sequences.remove(stream);
         }
         let next = part.get(MAX_CHECKED_PER_TURN - 1).map(|last| last.next());
@@ -296,6 +296,7 @@ impl Consumer {
 }
 
 /// Whether a message is gone for good. A store knows that without reading it.
-pub(super) fn is_gone(store: &mut dyn Store, sequence: StreamSequence) -> bool {
-    quickly(store, &mut 0, |store| load_known(store, sequence)) == Some(Ok(None))
+pub(super) fn is_gone(store: &mut StoreRef<'_>, sequence: StreamSequence) -> bool {
+    store.with(|store| quickly(store, &mut 0, |store| load_known(store, sequence)))
+        == Some(Ok(None))
 }

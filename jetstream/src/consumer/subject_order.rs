@@ -190,7 +190,8 @@ impl Consumer {
         self.ready = true;
         let is_short = pending.is_empty() || (is_few && !turn.store.is_leased());
         if is_short && let Some(indexing) = self.take_indexing() {
-            match quickly(turn.store, &mut { ALLOWANCE }, |store| indexing.run(store)) {
+            match turn.store.with(|store| quickly(store, &mut { ALLOWANCE }, |it| indexing.run(it)))
+            {
                 Some(built) => self.take_index(built),
                 None => self.index_state = IndexState::Wanted,
             }

@@ -473,6 +473,7 @@ pub(super) mod tests {
     use crate::config::{StorageType, StreamConfig};
     use crate::consumer::store::ConsumerStore;
     use crate::consumer::{AckFormat, AlwaysInterested, ConsumerContext, NewConsumer, Turn};
+    use crate::store::lease::StoreRef;
     use crate::store::memory::MemoryStore;
 
     pub(crate) fn store() -> MemoryStore {
@@ -503,8 +504,12 @@ pub(super) mod tests {
             asleep: false,
             stream_is_replicated: false,
         };
-        let mut turn =
-            Turn { store, interest: &AlwaysInterested, visible: StreamSequence::ZERO, now };
+        let mut turn = Turn {
+            store: StoreRef::Free(store),
+            interest: &AlwaysInterested,
+            visible: StreamSequence::ZERO,
+            now,
+        };
         let consumer = Consumer::new(&mut turn, new).expect("a consumer");
         ConsumerEntry::new(ConsumerId::new(id), consumer, Handover::None)
     }

@@ -44,7 +44,9 @@ pub(super) fn evict(shard: &mut Shard, now: Timestamp, out: &mut dyn Host) {
         // A store that a job has is left to the next round.
         let mut ranked: Vec<_> = streams
             .values_mut()
-            .filter_map(|entry| Some((entry.stream.store().eviction_rank(now)?, entry.id())))
+            .filter_map(|entry| {
+                Some((entry.stream.store().free()?.eviction_rank(now)?, entry.id()))
+            })
             .collect();
         ranked.sort_unstable();
         evictions.pending = ranked.into_iter().rev().map(|(_, id)| id).collect();
@@ -55,8 +57,8 @@ pub(super) fn evict(shard: &mut Shard, now: Timestamp, out: &mut dyn Host) {
         && let Some(id) = evictions.pending.pop()
     {
         served += 1;
-        if let Some(entry) = streams.get_mut(id) {
-            entry.stream.store().release_memory();
+        if let Some(store) = streams.get_mut(id).and_then(|entry| entry.stream.store().free()) {
+            store.release_memory();
         }
     }
     budget.record_release();

@@ -21,7 +21,7 @@ pub mod error;
 pub mod file;
 pub mod filter;
 pub(crate) mod former_sources;
-pub(crate) mod lease;
+pub mod lease;
 pub mod limits;
 pub(crate) mod markers;
 pub mod memory;
@@ -335,6 +335,8 @@ pub trait RandomSource {
 pub const MAX_DELETED_LISTED: usize = 1 << 20;
 
 /// A store of the messages of one stream.
+///
+/// No operation has a default that does nothing, so that no store can omit an operation unnoticed.
 pub trait Store: Send {
     /// The configuration in force.
     fn config(&self) -> &StreamConfig;
@@ -381,34 +383,24 @@ pub trait Store: Send {
     ///
     /// # Errors
     /// Why nothing can be stored: there is still no room, or something else is wrong.
-    fn try_again(&mut self) -> StoreResult<()> {
-        Ok(())
-    }
+    fn try_again(&mut self) -> StoreResult<()>;
 
     /// Panics when an invariant of the store does not hold. It may visit every message.
-    fn check_invariants(&self) {}
+    fn check_invariants(&self);
 
     /// Whether the store was opened as a clean stop of a Go server or of version 0.1.0 left it.
-    fn is_taken_over(&self) -> bool {
-        false
-    }
+    fn is_taken_over(&self) -> bool;
 
     /// Whether removals are still persisted while the store cannot accept messages.
-    fn keeps_removals(&self) -> bool {
-        true
-    }
+    fn keeps_removals(&self) -> bool;
 
     /// Whether a message of so many bytes would find room on the disk.
-    fn has_room(&mut self, _bytes: u64) -> bool {
-        true
-    }
+    fn has_room(&mut self, bytes: u64) -> bool;
 
     /// Flushes, unless the disk is too full: then a flush or a sync reads blocks and waits for the
     /// disk to make room. Returns whether they are spared that. They also report an error that this
     /// has met.
-    fn try_flush(&mut self) -> bool {
-        true
-    }
+    fn try_flush(&mut self) -> bool;
 
     /// Hands everything appended to the operating system, so that it survives a kill of the process.
     fn flush(&mut self) -> StoreResult<()>;
@@ -420,24 +412,18 @@ pub trait Store: Send {
     /// The asynchronous form of [`Store::sync`]. If it returns a job, run that on any thread, then
     /// call [`Store::end_sync`]; otherwise everything appended is already durable. During a sync,
     /// returns the same job again.
-    fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
-        self.sync().map(|_| None)
-    }
+    fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>>;
 
     /// Completes a sync, running its job if necessary, and returns the last durable sequence. To
     /// make removals durable, call [`Store::sync`] instead.
-    fn end_sync(&mut self) -> StoreResult<StreamSequence> {
-        Ok(self.durable_sequence())
-    }
+    fn end_sync(&mut self) -> StoreResult<StreamSequence>;
 
     /// Declares that the next sync covers messages of a catch-up, which the journal may leave
     /// unsynced in their blocks only [within a bound](crate::disk::MAX_JOURNALED_REFILL_BYTES).
-    fn mark_refill(&mut self) {}
+    fn mark_refill(&mut self);
 
     /// Whether there are possibly unsynced changes that the current sync does not cover.
-    fn has_unsynced(&self) -> bool {
-        false
-    }
+    fn has_unsynced(&self) -> bool;
 
     /// The last sequence known to survive a power loss.
     fn durable_sequence(&self) -> StreamSequence;
@@ -445,28 +431,19 @@ pub trait Store: Send {
     /// Counts the cost of a quick read; see [`crate::store::read_budget::quickly`].
     fn meter(&self) -> &ReadMeter;
 
-    /// Whether this stands in for a store that a job has, so that reads wait for the job.
-    fn is_leased(&self) -> bool {
-        false
-    }
-
     /// Whether `access` can do without loading or indexing a whole block.
-    fn is_cached(&mut self, _access: &Access<'_>) -> bool {
-        true
-    }
+    fn is_cached(&mut self, access: &Access<'_>) -> bool;
 
     /// Loads the blocks that `access` needs. An error is left for the access itself to meet.
-    fn prefetch(&mut self, _access: &Access<'_>) {}
+    fn prefetch(&mut self, access: &Access<'_>);
 
     /// Starts the store's part in a round of the [memory budget](crate::memory_budget). Stores with
     /// a lower rank release their memory first. Returns `None` if the store has nothing to release.
-    fn eviction_rank(&mut self, _now: Timestamp) -> Option<u64> {
-        None
-    }
+    fn eviction_rank(&mut self, now: Timestamp) -> Option<u64>;
 
     /// Frees the cached bytes that the memory budget needs back. It may write buffered records to
     /// their file, but never syncs.
-    fn release_memory(&mut self) {}
+    fn release_memory(&mut self);
 
     /// The message at `sequence`. One that was lost to damage is [`StoreError::CorruptMessage`].
     fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>>;
@@ -488,30 +465,20 @@ pub trait Store: Send {
         &mut self,
         filter: &SubjectFilter,
         start: StreamSequence,
-        _allowance: &mut u64,
-    ) -> StoreResult<Search> {
-        self.load_next(filter, start).map(Search::Ended)
-    }
+        allowance: &mut u64,
+    ) -> StoreResult<Search>;
 
     /// The metadata of the first message at or after `start`. A file store takes it from the
     /// summary of the block, if there is one.
-    fn next_metadata(&mut self, start: StreamSequence) -> StoreResult<Option<MessageMetadata>> {
-        Ok(self.load_next(&SubjectFilter::All, start)?.found().map(MessageMetadata::from))
-    }
+    fn next_metadata(&mut self, start: StreamSequence) -> StoreResult<Option<MessageMetadata>>;
 
     /// The sequence of the first message at or after `start`. A file store reads nothing for it.
-    fn next_sequence_from(&mut self, start: StreamSequence) -> Option<StreamSequence> {
-        Some(self.load_next(&SubjectFilter::All, start).ok()?.found()?.sequence())
-    }
+    fn next_sequence_from(&mut self, start: StreamSequence) -> Option<StreamSequence>;
 
     /// The first and last sequence of the next span, from `start` on, whose messages may have a
     /// `Nats-Msg-Id`. Those between `start` and the span have none. `None` if no later one has.
-    fn next_span_with_ids(
-        &self,
-        start: StreamSequence,
-    ) -> Option<(StreamSequence, StreamSequence)> {
-        Some((start, StreamSequence::new(u64::MAX)))
-    }
+    fn next_span_with_ids(&self, start: StreamSequence)
+    -> Option<(StreamSequence, StreamSequence)>;
 
     /// The first and last sequence of the last span, up to `start`, that may have a message from a
     /// wanted source. `None` if there is none. `is_wanted` gets a header, and must judge only by
@@ -519,10 +486,8 @@ pub trait Store: Send {
     fn previous_span_from_source(
         &self,
         start: StreamSequence,
-        _is_wanted: &dyn Fn(&[u8]) -> bool,
-    ) -> Option<(StreamSequence, StreamSequence)> {
-        Some((StreamSequence::ZERO, start))
-    }
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Option<(StreamSequence, StreamSequence)>;
 
     /// The last matching message at or before `start`.
     fn load_previous(
@@ -584,20 +549,14 @@ pub trait Store: Send {
     fn remove(&mut self, sequence: StreamSequence) -> StoreResult<bool>;
 
     /// Whether [`Store::flush`] would first wait for the syncs of a purge.
-    fn flush_waits(&self) -> bool {
-        false
-    }
+    fn flush_waits(&self) -> bool;
 
     /// Whether the next removal must first wait for the disk, as [`Store::prepare_removal`] does.
-    fn removal_waits(&self) -> bool {
-        false
-    }
+    fn removal_waits(&self) -> bool;
 
     /// Does the disk work that must precede a removal, so that another thread can wait for it. It
     /// lasts until a limit displaces the next message.
-    fn prepare_removal(&mut self) -> StoreResult<()> {
-        Ok(())
-    }
+    fn prepare_removal(&mut self) -> StoreResult<()>;
 
     /// Like [`Store::remove`], and overwrites its bytes.
     fn erase(
@@ -621,45 +580,33 @@ pub trait Store: Send {
     /// Tells the store whether peers can send lost messages again. If so, it remembers them over
     /// restarts, and a search that would pass one fails with
     /// [`StoreError::CorruptMessage`].
-    fn set_replicated(&mut self, _is_replica: bool) {}
+    fn set_replicated(&mut self, is_replica: bool);
 
     /// The first and the last lost message of a replica. A store in memory loses none.
-    fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
-        None
-    }
+    fn lost(&self) -> Option<(StreamSequence, StreamSequence)>;
 
     /// The first message of the block that the disk has last refused to read, until
     /// [`Store::scrub`] has read that block or it has no messages.
-    fn unreadable(&self) -> Option<StreamSequence> {
-        None
-    }
+    fn unreadable(&self) -> Option<StreamSequence>;
 
     /// Counts the messages as lost that `state` has and this replica has removed.
-    fn mark_missing(&mut self, _state: &ReplicatedState) {}
+    fn mark_missing(&mut self, state: &ReplicatedState);
 
     /// Puts back those of `messages` that are lost, durably; returns how many.
-    fn restore(&mut self, _messages: &[Restored<'_>]) -> StoreResult<u64> {
-        Ok(0)
-    }
+    fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64>;
 
     /// The sequences from `first` to `last` whose messages are lost, lowest first.
-    fn lost_between(&mut self, _first: u64, _last: u64) -> StoreResult<Vec<u64>> {
-        Ok(Vec::new())
-    }
+    fn lost_between(&mut self, first: u64, last: u64) -> StoreResult<Vec<u64>>;
 
     /// Counts the lost messages from `first` to `last` as deleted.
-    fn forget_lost(&mut self, _first: StreamSequence, _last: StreamSequence) {}
+    fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence);
 
     /// Reads a part of the store from the disk, at `from` or behind it, and checks it: damaged
     /// messages become lost ones. `None` at the end.
-    fn scrub(&mut self, _from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
-        Ok(None)
-    }
+    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
 
     /// Like [`Store::scrub`], but past the page cache, which may hide damage on the disk.
-    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
-        self.scrub(from)
-    }
+    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
 
     /// Removes the sequences that another replica has deleted.
     fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;
@@ -728,15 +675,11 @@ pub trait Store: Send {
     fn stop(&mut self, now: Timestamp) -> StoreResult<()>;
 
     /// The asynchronous form of [`Store::stop`]. Returns a job for any remaining disk work.
-    fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
-        self.stop(now).map(|()| None)
-    }
+    fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>>;
 
     /// Closes the store and removes all it holds.
     fn delete(&mut self) -> StoreResult<()>;
 
     /// The asynchronous form of [`Store::delete`]. Returns a job for any remaining disk work.
-    fn start_delete(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
-        self.delete().map(|()| None)
-    }
+    fn start_delete(&mut self) -> StoreResult<Option<Arc<DiskJob>>>;
 }

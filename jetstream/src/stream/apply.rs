@@ -116,14 +116,10 @@ impl Stream {
         };
         let jobs_before = self.jobs_of_full_queue(size);
         let stored = match place {
-            StorePosition::Next => self.store.store_message(message, now),
-            StorePosition::At { sequence, timestamp } => self.store.store_raw_message(
-                message,
-                sequence,
-                timestamp,
-                DiscardNewCheck::Enforce,
-                now,
-            ),
+            StorePosition::Next => self.store.with(|store| store.store_message(message, now)),
+            StorePosition::At { sequence, timestamp } => self.store.with(|store| {
+                store.store_raw_message(message, sequence, timestamp, DiscardNewCheck::Enforce, now)
+            }),
         };
 
         let stored = match stored {
@@ -171,7 +167,7 @@ impl Stream {
             return false;
         }
         let state = self.store.fast_state();
-        if !state.first_seq.is_zero() || self.store.compact(sequence).is_err() {
+        if !state.first_seq.is_zero() || self.store.with(|store| store.compact(sequence)).is_err() {
             return false;
         }
         self.drain_store();
@@ -209,10 +205,11 @@ impl Stream {
         member: BatchMember<'_>,
         now: Timestamp,
     ) -> Published {
-        let sequence = match self.store.skip_no_interest(StreamSequence::default(), now) {
-            Ok(sequence) => sequence,
-            Err(error) => return self.store_refused(&proposal.reply, member, error),
-        };
+        let sequence =
+            match self.store.with(|store| store.skip_no_interest(StreamSequence::default(), now)) {
+                Ok(sequence) => sequence,
+                Err(error) => return self.store_refused(&proposal.reply, member, error),
+            };
 
         self.last_sequence = sequence;
         self.record_source_position(&proposal.header, now);
@@ -260,12 +257,15 @@ impl Stream {
         if !self.config.allow_msg_schedules || !self.allows_rollup() || self.is_replicated() {
             return Ok(());
         }
-        let Some(last) = self.store.load_unless_lost(self.last_sequence)? else { return Ok(()) };
+        let Some(last) = self.store.with(|store| store.load_unless_lost(self.last_sequence))?
+        else {
+            return Ok(());
+        };
         let fields = PublishHeaders::parse(last.header());
         let Some(schedule) = PostStoreActions::of(&fields).ended_schedule else { return Ok(()) };
 
         let filter = SubjectFilter::new(schedule);
-        if self.store.load_last(&filter)?.is_none() {
+        if self.store.with(|store| store.load_last(&filter))?.is_none() {
             return Ok(());
         }
         self.replace(PurgeRequest { filter, below: StreamSequence::ZERO, keep: 0 })

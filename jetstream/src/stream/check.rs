@@ -215,7 +215,7 @@ impl Stream {
         if !trusted {
             let store = &mut self.store;
             let config = &self.config;
-            let is_other = |subject: &[u8]| is_no_schedule(&mut **store, subject);
+            let is_other = |subject: &[u8]| store.with(|it| is_no_schedule(it, subject));
             let scheduling =
                 rules::check_schedule(&fields, &header, &proposal.subject, config, now, is_other)?;
             if scheduling != Scheduling::None {
@@ -242,7 +242,7 @@ impl Stream {
         subject: &Bytes,
         now: Timestamp,
     ) -> Result<(), Refusal> {
-        self.recover_ids(now).map_err(|error| unreadable(error, &*self.store))?;
+        self.recover_ids(now).map_err(|error| unreadable(error, self.store.lost()))?;
         if let Some(sequence) = self.dedupe.find(id, now) {
             return Err(Refusal::Duplicate(sequence));
         }
@@ -263,9 +263,9 @@ impl Stream {
     ) -> Result<(), ApiError> {
         let actual = match self.known_last(subject) {
             Some(known) => known,
-            None => last_sequence_of(&mut *self.store, &SubjectFilter::new(subject)),
+            None => self.store.with(|store| last_sequence_of(store, &SubjectFilter::new(subject))),
         };
-        let actual = actual.map_err(|error| unreadable(error, &*self.store))?.get();
+        let actual = actual.map_err(|error| unreadable(error, self.store.lost()))?.get();
         if actual == expected {
             Ok(())
         } else {
@@ -280,7 +280,7 @@ impl Stream {
         now: Timestamp,
     ) -> Result<(), ApiError> {
         let Some(expected) = given(fields.expected_last_message_id) else { return Ok(()) };
-        self.recover_ids(now).map_err(|error| unreadable(error, &*self.store))?;
+        self.recover_ids(now).map_err(|error| unreadable(error, self.store.lost()))?;
         if expected != &self.last_message_id[..] {
             let last = String::from_utf8_lossy(&self.last_message_id);
             return Err(ErrorKind::StreamWrongLastMsgId.with(last));
@@ -293,8 +293,8 @@ impl Stream {
         if let Some((header, payload)) = self.counter_in_flight(subject) {
             return Counter::of_message(&header, &payload);
         }
-        let last = self.store.load_last(&SubjectFilter::new(subject));
-        match last.map_err(|error| unreadable(error, &*self.store))? {
+        let last = self.store.with(|store| store.load_last(&SubjectFilter::new(subject)));
+        match last.map_err(|error| unreadable(error, self.store.lost()))? {
             Some(last) => Counter::of_message(last.header(), last.payload()),
             None => Ok(Counter::default()),
         }
@@ -340,8 +340,11 @@ impl Stream {
 }
 
 /// The refusal of a message whose check needs something that the store cannot read.
-pub(super) fn unreadable(error: StoreError, store: &dyn Store) -> ApiError {
-    if store.lost().is_some() {
+pub(super) fn unreadable(
+    error: StoreError,
+    lost: Option<(StreamSequence, StreamSequence)>,
+) -> ApiError {
+    if lost.is_some() {
         // Another replica takes over.
         return ErrorKind::ClusterNotAvail.into();
     }
@@ -359,7 +362,7 @@ pub(crate) fn last_sequence_of(
 /// Whether a subject has a last message that is not a schedule.
 pub(super) fn is_no_schedule(store: &mut dyn Store, subject: &[u8]) -> Result<bool, ApiError> {
     let last = store.load_last(&SubjectFilter::new(subject));
-    let last = last.map_err(|error| unreadable(error, &*store))?;
+    let last = last.map_err(|error| unreadable(error, store.lost()))?;
     Ok(last.is_some_and(|last| !headers::has_value(last.header(), headers::SCHEDULE)))
 }
 

@@ -135,7 +135,7 @@ impl Stream {
             && self.replica_status().is_consistent
             && self.lost().is_none()
             && job <= self.position().min(self.last_sequence)
-            && self.store.next_sequence_from(job) != Some(job)
+            && self.store.with(|store| store.next_sequence_from(job)) != Some(job)
     }
 }
 

@@ -249,7 +249,11 @@ impl Stream {
                 continue;
             };
             if !gap.contains(&sequence) {
-                gap = sequence..self.store.next_sequence_from(sequence).unwrap_or(last.next());
+                gap = sequence
+                    ..self
+                        .store
+                        .with(|store| store.next_sequence_from(sequence))
+                        .unwrap_or(last.next());
             }
             if sequence <= last && gap.contains(&sequence) {
                 let key = key.iter().copied().map(char::from).collect();

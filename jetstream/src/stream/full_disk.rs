@@ -41,8 +41,10 @@ impl Stream {
     /// Flushes the store if that is quick. Otherwise a job should sync it, and [`Stream::synced`]
     /// gets the result.
     pub(crate) fn must_make_room(&mut self) -> bool {
+        let has_failed = self.write_error().is_some();
+        let Some(store) = self.store.get().free() else { return false };
         // After a failure only further removals are worth a job.
-        !self.store.try_flush() && (self.write_error().is_none() || !self.store.keeps_removals())
+        !store.try_flush() && (!has_failed || !store.keeps_removals())
     }
 
     /// The slow part of a retry that is due, for a job. [`Stream::retried`] gets its result.
@@ -71,7 +73,7 @@ impl Stream {
     /// Resumes accepting messages if the store has recovered.
     pub(super) fn resume(&mut self, now: Timestamp) {
         self.failure.retry_later(now);
-        if let Err(error) = self.store.try_again() {
+        if let Err(error) = self.store.with(|store| store.try_again()) {
             if error.needs_restart() {
                 // No retry helps any more, which the shard has to know.
                 self.failure = Default::default();
@@ -90,7 +92,11 @@ impl Stream {
                 return;
             }
         }
-        if self.failure.refusal().is_some_and(|(_, size)| !self.store.has_room(*size)) {
+        if self
+            .failure
+            .refusal()
+            .is_some_and(|(_, size)| !self.store.with(|store| store.has_room(*size)))
+        {
             return;
         }
 
@@ -115,7 +121,9 @@ impl Stream {
         let last = self.store.fast_state().last_seq;
         while self.last_sequence < last {
             let next = self.last_sequence.next();
-            let Lookup::Found(message) = self.store.load_next(&SubjectFilter::All, next)? else {
+            let Lookup::Found(message) =
+                self.store.with(|store| store.load_next(&SubjectFilter::All, next))?
+            else {
                 self.last_sequence = last;
                 break;
             };

@@ -80,8 +80,7 @@ use crate::disk::DiskJob;
 use crate::guarantees::Guarantees;
 use crate::headers;
 use crate::store::error::{StoreError, StoreResult};
-use crate::store::lease;
-use crate::store::lease::StoreLease;
+use crate::store::lease::{StoreLease, StoreRef, StoreSlot};
 use crate::store::{Cause, PurgeRequest, Store};
 use crate::types::{StreamSequence, StreamState};
 use crate::util::clock::ClockStep;
@@ -117,7 +116,7 @@ pub struct Stream {
     guarantees: Guarantees,
     created: Timestamp,
     context: StreamContext,
-    store: Box<dyn Store>,
+    store: StoreSlot,
     outbox: Outbox,
     random: Random,
     ack: AckWriter,
@@ -180,6 +179,7 @@ impl Stream {
         store: Box<dyn Store>,
         context: StreamContext,
     ) -> Self {
+        let store = StoreSlot::Free(store);
         let state = store.fast_state();
         let durable = store.durable_sequence().max(state.last_seq);
         Stream {
@@ -301,14 +301,14 @@ impl Stream {
         let last = self.last_sequence;
         let read = match self.recent_ids.take().and_then(|ids| ids.into_dedupe(window, last)) {
             Some(read) => read,
-            None => Dedupe::read(&mut *self.store, window, last, now)?,
+            None => self.store.with(|store| Dedupe::read(store, window, last, now))?,
         };
         self.dedupe = read.charged_to(&self.context.memory);
         Ok(())
     }
 
     fn read_last_id(&mut self) -> StoreResult<()> {
-        let last = self.store.load_unless_lost(self.last_sequence)?;
+        let last = self.store.with(|store| store.load_unless_lost(self.last_sequence))?;
         let id = last.as_ref().and_then(|last| headers::value(last.header(), headers::MESSAGE_ID));
         self.last_message_id = id.unwrap_or_default().to_vec();
         Ok(())
@@ -446,7 +446,7 @@ impl Stream {
     /// Runs the timers that are due.
     pub fn tick(&mut self, now: Timestamp) {
         if self.is_maintenance_due(now) {
-            let expired = count_expired(&mut *self.store, |store| store.tick(now));
+            let expired = self.store.with(|store| count_expired(store, |store| store.tick(now)));
             self.end_maintenance(expired, now);
         }
         self.tick_own(now);
@@ -490,7 +490,7 @@ impl Stream {
 
     /// Shifts all deadlines after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
-        self.store.clock_stepped(step);
+        self.store.notify(move |store| store.clock_stepped(step));
         self.dedupe.clock_stepped(step);
         self.atomic.clock_stepped(step);
         self.fast.clock_stepped(step);
@@ -542,19 +542,19 @@ impl Stream {
     }
 
     /// The store, for consumers to read and the driver to sync. Changes go through the stream.
-    pub fn store(&mut self) -> &mut dyn Store {
-        &mut *self.store
+    pub fn store(&mut self) -> StoreRef<'_> {
+        self.store.get()
     }
 
     /// Lends the store out for slow work. The stream must not be changed until
     /// [`take_back_store`](Stream::take_back_store).
     pub(crate) fn lend_store(&mut self) -> Arc<StoreLease> {
-        lease::lend(&mut self.store)
+        self.store.lend()
     }
 
     /// Takes the store back after the slow work.
     pub(crate) fn take_back_store(&mut self, lease: &StoreLease, now: Timestamp) {
-        lease::take_back(&mut self.store, lease);
+        self.store.take_back(lease);
         self.end_truncation();
         self.drain_store();
         // A purge beyond the last sequence advances it.
@@ -567,7 +567,7 @@ impl Stream {
     /// # Errors
     /// Store errors, after which the stream stores nothing more.
     pub fn sync(&mut self) -> StoreResult<StreamSequence> {
-        let synced = self.store.sync();
+        let synced = self.store.with(|store| store.sync());
         self.synced(synced)
     }
 
@@ -590,7 +590,7 @@ impl Stream {
 
     /// Flushes the store to the operating system without syncing, and releases the held output.
     pub fn flush(&mut self) {
-        match self.store.flush() {
+        match self.store.with(|store| store.flush()) {
             Ok(()) => self.committed(self.last_sequence),
             Err(error) => {
                 self.store_failed(error);
@@ -601,7 +601,7 @@ impl Stream {
     /// The asynchronous form of [`Stream::sync`]. If it returns a job, run that on any thread, then
     /// call [`Stream::end_sync`]. Otherwise the sync is already complete.
     pub fn start_sync(&mut self) -> Option<Arc<DiskJob>> {
-        match self.store.start_sync() {
+        match self.store.with(|store| store.start_sync()) {
             Ok(Some(job)) => return Some(job),
             Ok(None) => {
                 let durable = self.store.durable_sequence();
@@ -617,13 +617,13 @@ impl Stream {
     /// Completes a sync whose job has run, and releases the held output. Returns whether more is
     /// waiting to be synced.
     pub fn end_sync(&mut self) -> bool {
-        match self.store.end_sync() {
+        match self.store.with(|store| store.end_sync()) {
             Ok(durable) => self.committed(durable),
             Err(error) => {
                 self.store_failed(error);
             }
         }
-        self.store.has_unsynced()
+        self.store.peek(|store| store.has_unsynced())
     }
 
     /// The highest sequence passed to [`committed`](Stream::committed).
@@ -679,7 +679,7 @@ impl Stream {
         self.atomic.clear();
         self.fast.clear();
         self.stop_sourcing();
-        let stopped = self.store.start_stop(now);
+        let stopped = self.store.with(|store| store.start_stop(now));
         self.drain_store();
         stopped
     }
@@ -702,7 +702,7 @@ impl Stream {
         self.atomic.clear();
         self.fast.clear();
         self.stop_sourcing();
-        let deleted = self.store.start_delete();
+        let deleted = self.store.with(|store| store.start_delete());
         self.drain_store();
         deleted
     }
@@ -719,8 +719,11 @@ impl Stream {
         self.sourcing.check_invariants();
         self.check_leader_invariants();
         // The store's check visits every message, and this one runs after every entry of a shard.
-        if state.messages <= 16 && self.write_error().is_none() {
-            self.store.check_invariants();
+        if state.messages <= 16
+            && self.write_error().is_none()
+            && let StoreSlot::Free(store) = &self.store
+        {
+            store.check_invariants();
         }
     }
 }

@@ -150,7 +150,7 @@ impl Stream {
 
     /// Purges, and tells consumers where they go on.
     pub(super) fn purge_store(&mut self, request: PurgeRequest) -> StoreResult<u64> {
-        let purged = PurgedStore::without_sync(&mut *self.store, &request);
+        let purged = self.store.with(|store| PurgedStore::without_sync(store, &request));
         self.store_purged(request, purged)
     }
 
@@ -192,7 +192,7 @@ impl Stream {
     /// purge is deferred, and the new message is not committed until it is done.
     pub(super) fn replace(&mut self, request: PurgeRequest) -> StoreResult<()> {
         let is_empty_after = request.filter.is_all() && request.keep == 0;
-        let waits = self.store.removal_waits()
+        let waits = self.store.peek(|store| store.removal_waits())
             || (is_empty_after && self.config.storage == StorageType::File);
         if !waits && self.store.fast_state().messages < LARGE {
             match self.purge_store(request.clone()) {
@@ -204,7 +204,7 @@ impl Stream {
 
         let mut is_only = false;
         if let SubjectFilter::Literal(subject) = &request.filter {
-            let totals = self.store.subjects_totals(subject)?;
+            let totals = self.store.with(|store| store.subjects_totals(subject))?;
             is_only = totals.iter().all(|(_, messages)| *messages <= request.keep);
         }
         if !is_only {

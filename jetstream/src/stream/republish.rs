@@ -44,7 +44,8 @@ impl Stream {
         subject: &[u8],
     ) -> StoreResult<Option<(Bytes, StreamSequence)>> {
         let Some(destination) = self.republish_subject(subject) else { return Ok(None) };
-        let last = super::last_sequence_of(&mut *self.store, &SubjectFilter::new(subject));
+        let last =
+            self.store.with(|store| super::last_sequence_of(store, &SubjectFilter::new(subject)));
         if let Err(error) = &last {
             let (account, name) = (&self.context.account, &self.config.name);
             self.warn(format!("Stream '{account} > {name}' cannot republish: {error}"));

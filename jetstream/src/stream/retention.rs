@@ -101,7 +101,7 @@ impl Stream {
         consumers: u64,
     ) {
         self.interest.set(filters);
-        self.store.set_consumers(consumers);
+        self.store.notify(move |store| store.set_consumers(consumers));
     }
 
     /// Forgets all filters. Unless there are none to note, the stream keeps every message until
@@ -139,7 +139,7 @@ impl Stream {
     /// each filter whenever a consumer is added, changed or deleted.
     pub fn record_interest(&mut self, filter: &[u8], wanted: bool, consumers: u64) {
         self.interest.record(filter, wanted);
-        self.store.set_consumers(consumers);
+        self.store.notify(move |store| store.set_consumers(consumers));
     }
 
     /// Handles a consumer's acknowledgement: removes the message unless `is_needed`, given its
@@ -162,7 +162,7 @@ impl Stream {
             return Ok(false);
         }
 
-        let subject = match self.store.subject_for_sequence(sequence) {
+        let subject = match self.store.with(|store| store.subject_for_sequence(sequence)) {
             Ok(Some(subject)) => subject,
             Ok(None) | Err(StoreError::CorruptMessage { .. }) => return Ok(false),
             Err(error) => {
@@ -200,7 +200,7 @@ impl Stream {
             }
             return Ok(false);
         }
-        let removed = self.store.remove(sequence);
+        let removed = self.store.with(|store| store.remove(sequence));
         self.settle(now);
         removed
     }

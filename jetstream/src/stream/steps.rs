@@ -84,7 +84,9 @@ impl Stream {
         let Some(access) = access else { return false };
         match self.loading {
             Loading::Wanted(_) | Loading::Taken => {}
-            Loading::No if self.store.is_cached(&access) => return false,
+            Loading::No if self.store.get().free().is_none_or(|it| it.is_cached(&access)) => {
+                return false;
+            }
             Loading::No => self.loading = Loading::Wanted(Box::new(access.into_owned())),
             Loading::Done => {
                 self.loading = Loading::No;
@@ -232,7 +234,7 @@ impl Stream {
                 self.expired.push_front(sequence);
                 left = 0;
                 break;
-            } else if let Err(error) = self.store.remove(sequence) {
+            } else if let Err(error) = self.store.with(|store| store.remove(sequence)) {
                 self.store_failed(error);
             }
             self.record_discarded(1, now);

@@ -27,7 +27,8 @@ impl Stream {
     ) -> Published {
         let published = self.publish_if_cause_holds(message, cause, now);
         if cause.is_schedule && published.sequence().is_none() && published != Published::Staged {
-            self.store.record_schedule_event(ScheduleEvent::Refused(cause.sequence), now);
+            let event = ScheduleEvent::Refused(cause.sequence);
+            self.store.notify(move |store| store.record_schedule_event(event, now));
         }
         published
     }
@@ -35,7 +36,8 @@ impl Stream {
     /// Lets a schedule go on if the message that no consumer wants is its firing.
     pub(super) fn record_skipped_firing(&mut self, header: &Bytes, now: Timestamp) {
         if self.config.allow_msg_schedules && headers::has_value(header, headers::SCHEDULER) {
-            self.store.record_schedule_event(ScheduleEvent::Skipped(header.clone()), now);
+            let event = ScheduleEvent::Skipped(header.clone());
+            self.store.notify(move |store| store.record_schedule_event(event, now));
         }
     }
 
@@ -45,7 +47,8 @@ impl Stream {
         cause: &Cause,
         now: Timestamp,
     ) -> Published {
-        if self.store.next_sequence_from(cause.sequence) != Some(cause.sequence) {
+        if self.store.with(|store| store.next_sequence_from(cause.sequence)) != Some(cause.sequence)
+        {
             return Published::Handled;
         }
         if !cause.is_schedule && self.would_misplace_marker(cause) {
@@ -89,7 +92,8 @@ impl Stream {
         let filter = SubjectFilter::new(&cause.subject);
         let mut seen = cause.seen;
         while seen < self.last_sequence
-            && let Some(next) = self.store.load_next(&filter, seen.next())?.found()
+            && let Some(next) =
+                self.store.with(|store| store.load_next(&filter, seen.next()))?.found()
         {
             if !cause.is_schedule || ends_schedule(next.header()) {
                 return Ok(true);

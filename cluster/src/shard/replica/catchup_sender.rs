@@ -346,7 +346,9 @@ impl CatchupSenders {
 
                 let size = bytes + OVERHEAD;
                 if served.takes_headers && served.next > served.last {
-                    let positions = serde_json::json!(stream.store().source_positions().export());
+                    let positions = serde_json::json!(
+                        stream.store().with(|store| store.source_positions()).export()
+                    );
                     headers::append(&mut header, SOURCE_POSITIONS, &positions.to_string());
                     let commit = cx.groups.raft(served.group).map_or(0, |raft| raft.progress().0.0);
                     headers::append(&mut header, COMMIT_INDEX, &commit.to_string());
@@ -475,7 +477,10 @@ impl CatchupSender {
     ) -> Result<(Bytes, usize), StoreError> {
         let carries_ids = !self.ids.is_empty()
             && (self.next == self.last
-                || stream.store().next_sequence_from(self.next).is_none_or(|it| it > self.last));
+                || stream
+                    .store()
+                    .with(|store| store.next_sequence_from(self.next))
+                    .is_none_or(|it| it > self.last));
         if !carries_ids {
             return self.next_entry(stream, absent);
         }
@@ -507,19 +512,20 @@ impl CatchupSender {
             return Ok((reply, 0));
         }
 
-        let found = match stream.store().load_next(&SubjectFilter::All, self.next) {
-            Err(StoreError::CorruptMessage { .. }) if self.is_repair => {
-                let sequence = self.next;
-                self.next = sequence.next();
-                if stream.is_lost(sequence) {
-                    return Ok((repair::also_lost(sequence), 0));
+        let found =
+            match stream.store().with(|store| store.load_next(&SubjectFilter::All, self.next)) {
+                Err(StoreError::CorruptMessage { .. }) if self.is_repair => {
+                    let sequence = self.next;
+                    self.next = sequence.next();
+                    if stream.is_lost(sequence) {
+                        return Ok((repair::also_lost(sequence), 0));
+                    }
+                    // The search found no message before a lost one.
+                    let gap = StreamOp::Gap { first: sequence.get(), count: 1 };
+                    return encode(&gap);
                 }
-                // The search found no message before a lost one.
-                let gap = StreamOp::Gap { first: sequence.get(), count: 1 };
-                return encode(&gap);
-            }
-            found => found?,
-        };
+                found => found?,
+            };
 
         let first = self.next.get();
         let (op, count) = match found {

@@ -83,7 +83,7 @@ pub(super) fn reserve(stream: StreamId, bytes: usize, cx: &mut ClusterContext<'_
     }
     // Any sync may come first, such as that of a snapshot, and would end the reservation.
     if let Some(replica) = cx.engine.replica(stream) {
-        replica.store().mark_refill();
+        replica.store().notify(|store| store.mark_refill());
     }
     true
 }

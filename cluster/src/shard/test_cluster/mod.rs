@@ -845,8 +845,11 @@ impl TestCluster {
             }
             let (mut messages, mut next) = (Vec::new(), 1.into());
             let all = jetstream::store::filter::SubjectFilter::All;
-            while let Some(message) =
-                replica.store().load_next(&all, next).map_err(|e| e.to_string())?.found()
+            while let Some(message) = replica
+                .store()
+                .with(|store| store.load_next(&all, next))
+                .map_err(|e| e.to_string())?
+                .found()
             {
                 next = message.sequence().next();
                 messages.push((

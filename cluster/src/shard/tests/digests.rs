@@ -34,7 +34,7 @@ fn a_follower_that_lacks_a_message_in_a_later_part_says_so_once() {
         .hosted("A", "S")
         .and_then(|id| member.engine_mut().replica(id))
         .expect("a replica");
-    replica.store().remove(4.into()).expect("it is removed");
+    replica.store().with(|store| store.remove(4.into())).expect("it is removed");
     cluster.seconds(10);
     let [advisory] = &cluster.take(advisories)[..] else {
         panic!("one advisory\n{}", cluster.log())

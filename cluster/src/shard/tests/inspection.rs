@@ -244,7 +244,7 @@ impl TestCluster {
             .hosted("A", stream)
             .and_then(|id| member.engine_mut().replica(id))
             .expect("a replica");
-        let message = replica.store().load(sequence.into()).expect("readable");
+        let message = replica.store().with(|store| store.load(sequence.into())).expect("readable");
         super::script::text(
             message.unwrap_or_else(|| panic!("{sequence} is missing\n{log}")).header(),
         )

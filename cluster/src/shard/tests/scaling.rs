@@ -321,7 +321,7 @@ fn a_source_that_is_added_goes_on_where_a_snapshot_has_said() {
             sequence: 7,
             ..Default::default()
         };
-        replica.store().set_source_position("S > >", position);
+        replica.store().with(|store| store.set_source_position("S > >", position));
     }
     cluster.edit("T", json!({ "sources": [{ "name": "S" }] }));
     assert_eq!(cluster.content("T"), numbers(7..10));

@@ -21,7 +21,7 @@ impl TestCluster {
             for name in streams {
                 let id = shard.engine().hosted("A", name);
                 let stream = id.and_then(|id| shard.engine_mut().replica(id));
-                if let Some(store) = stream.map(|it| it.store()).filter(|it| !it.is_leased()) {
+                if let Some(store) = stream.and_then(|it| it.store().free()) {
                     store.flush().expect("the disk works");
                 }
             }

@@ -119,7 +119,11 @@ fn a_replica_that_is_killed_at_the_end_of_its_catch_up_resumes_its_source_exactl
     cluster.run_until(|it| it.log().contains("Catchup for stream 'A > T' complete"));
     let engine = cluster.member(2).engine_mut();
     let replica = engine.hosted("A", "T").and_then(|id| engine.replica(id));
-    replica.expect("a replica").store().flush().expect("the entry reaches the file");
+    replica
+        .expect("a replica")
+        .store()
+        .with(|store| store.flush())
+        .expect("the entry reaches the file");
     cluster.kill(2, false);
     cluster.start(2);
     cluster.seconds(3);

@@ -379,7 +379,7 @@ fn consumer_below_the_stream_goes_on_at_its_first_message() {
     new.store.update(state).expect("a valid state");
     new.recovering = true;
     let mut turn = Turn {
-        store: &mut *fixture.store,
+        store: StoreRef::Free(&mut *fixture.store),
         interest: &fixture.deaf,
         visible: StreamSequence::MAX,
         now: START,

@@ -26,7 +26,7 @@ fn delivery_shares_the_stored_bytes() {
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.publish("foo", "payload");
     let mut turn = Turn {
-        store: &mut *fixture.store,
+        store: StoreRef::Free(&mut *fixture.store),
         interest: &fixture.deaf,
         visible: StreamSequence::MAX,
         now: fixture.now,
@@ -72,11 +72,15 @@ fn names_with_percent_signs_are_literal_in_ack_subjects() {
         let name = "dur%d".to_owned();
         let new = NewConsumer { name, context: Arc::new(context), ..new_consumer(config) };
         let deaf = Deaf::default();
-        let mut turn =
-            Turn { store: &mut *store, interest: &deaf, visible: StreamSequence::MAX, now: START };
+        let mut turn = Turn {
+            store: StoreRef::Free(&mut *store),
+            interest: &deaf,
+            visible: StreamSequence::MAX,
+            now: START,
+        };
         let mut consumer = Consumer::new(&mut turn, new).expect("a consumer");
         let message = NewMessage { subject: b"foo", payload: b"x", ..NewMessage::default() };
-        turn.store.store_message(message, START).expect("stored");
+        turn.store.with(|store| store.store_message(message, START)).expect("stored");
         consumer.stored(1.into(), b"foo");
         consumer.deliver(&mut turn, Budget::default());
         let reply = std::iter::from_fn(|| consumer.poll_effect()).find_map(|effect| match effect {

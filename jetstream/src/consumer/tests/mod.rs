@@ -90,7 +90,11 @@ pub(super) fn text(bytes: &[u8]) -> String {
 pub(super) fn purged(consumer: &mut Consumer, turn: &mut Turn<'_>, subject: Option<&str>) {
     let state = turn.store.fast_state();
     let filter = SubjectFilter::new(subject.unwrap_or_default());
-    let left = turn.store.filtered_state(state.first_seq, &filter).expect("a state").first;
+    let left = turn
+        .store
+        .with(|store| store.filtered_state(state.first_seq, &filter))
+        .expect("a state")
+        .first;
     let first = if left.is_zero() { state.last_seq.next() } else { left };
     while !consumer.purged(turn, subject, first) {}
 }
@@ -180,8 +184,12 @@ impl Fixture {
 
     pub(super) fn with_at(mut store: Box<dyn Store>, new: NewConsumer, now: Timestamp) -> Fixture {
         let deaf = Deaf::default();
-        let mut turn =
-            Turn { store: &mut *store, interest: &deaf, visible: StreamSequence::MAX, now };
+        let mut turn = Turn {
+            store: StoreRef::Free(&mut *store),
+            interest: &deaf,
+            visible: StreamSequence::MAX,
+            now,
+        };
         let consumer = Consumer::new(&mut turn, new).expect("a consumer");
         let mut fixture = Fixture {
             store,
@@ -220,7 +228,7 @@ impl Fixture {
     /// Calls the consumer with a turn, and collects what it wants.
     pub(super) fn turn<T>(&mut self, call: impl FnOnce(&mut Consumer, &mut Turn<'_>) -> T) -> T {
         let mut turn = Turn {
-            store: &mut *self.store,
+            store: StoreRef::Free(&mut *self.store),
             interest: &self.deaf,
             visible: StreamSequence::MAX,
             now: self.now,

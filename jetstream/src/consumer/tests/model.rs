@@ -341,7 +341,7 @@ impl Model {
         new.recovering = true;
         let now = self.fixture.now;
         let mut turn = Turn {
-            store: &mut *self.fixture.store,
+            store: StoreRef::Free(&mut *self.fixture.store),
             interest: &self.fixture.deaf,
             visible: StreamSequence::MAX,
             now,

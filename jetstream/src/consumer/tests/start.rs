@@ -159,8 +159,12 @@ fn start_time_with_several_filters_begins_at_the_first_message_of_any() {
             store.config(),
         );
         let deaf = Deaf::default();
-        let mut turn =
-            Turn { store: &mut *store, interest: &deaf, visible: StreamSequence::MAX, now: START };
+        let mut turn = Turn {
+            store: StoreRef::Free(&mut *store),
+            interest: &deaf,
+            visible: StreamSequence::MAX,
+            now: START,
+        };
         let mut consumer = Consumer::new(&mut turn, new_consumer(config)).expect("a consumer");
         let info = consumer.info(&mut turn);
         assert_eq!((info.num_pending, info.delivered.sequence.stream.get()), (pending, position));

@@ -31,6 +31,7 @@ use crate::shard::scheduler::store_queue::{StoreState, size};
 use crate::shard::{ConsumerId, Incoming, Level, ShardContext, StreamEntry, Unusable};
 use crate::store::Store;
 use crate::store::error::StoreError;
+use crate::store::lease::StoreRef;
 use std::collections::BTreeMap;
 
 /// The consumer that a request names.
@@ -129,7 +130,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                 remove_dir_if_exists(disk.as_ref(), &dir)
                     .map_err(|error| StoreError::Io(error.to_string()))?;
             }
-            builder.build(messages, files.open()?, None)
+            builder.build(StoreRef::Free(messages), files.open()?, None)
         };
 
         request.on_store(entry, cost, create, cx, move |entry, request, mut made, cx| {
@@ -286,8 +287,9 @@ pub(super) fn reset(
     let StoreState::Free(mut store) = entry.store_state() else {
         return end_reset(entry, id, &message, None, cx);
     };
-    let slow =
-        work.filter(|(count, time)| count.takes_long(store.get()) || (time.is_some() && is_large));
+    let slow = work.filter(|(count, time)| {
+        count.takes_long(&StoreRef::Free(store.get())) || (time.is_some() && is_large)
+    });
     let Some((count, time)) = slow else { return end_reset(entry, id, &message, None, cx) };
 
     let prepare = move |store: &mut dyn Store| {

@@ -152,7 +152,8 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         }
 
         let no_headers = get.no_headers;
-        if let Some(found) = quickly(entry.stream.store(), &mut { ALLOWANCE }, |it| get.find(it)) {
+        let find = |store: &mut dyn Store| quickly(store, &mut { ALLOWANCE }, |it| get.find(it));
+        if let Some(found) = entry.stream.store().with(find) {
             return get_response(entry, request, found, no_headers);
         }
         let short = move |store: &mut dyn Store| (briefly(store, |it| get.find(it)), get);

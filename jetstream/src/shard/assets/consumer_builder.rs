@@ -13,8 +13,8 @@ use crate::consumer::{
 };
 use crate::shard::ShardContext;
 use crate::shard::recovery::files::open_consumer;
-use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
+use crate::store::lease::StoreRef;
 use crate::stream::Stream;
 use crate::types::StreamSequence;
 use crate::util::time::{DateTime, Timestamp};
@@ -87,7 +87,7 @@ impl ConsumerBuilder {
     /// unless the store has one.
     pub(crate) fn build(
         self,
-        messages: &mut dyn Store,
+        messages: StoreRef<'_>,
         mut store: ConsumerStore,
         mut state: Option<ConsumerState>,
     ) -> StoreResult<Consumer> {
@@ -105,11 +105,12 @@ impl ConsumerBuilder {
     /// Makes a consumer with the state in its `store`, and with the real `interest`.
     pub(crate) fn build_with(
         self,
-        messages: &mut dyn Store,
+        mut messages: StoreRef<'_>,
         store: ConsumerStore,
         interest: &dyn ReplyInterest,
     ) -> StoreResult<Consumer> {
-        let mut turn = Turn { store: messages, interest, visible: self.visible, now: self.now };
+        let mut turn =
+            Turn { store: messages.reborrow(), interest, visible: self.visible, now: self.now };
         let new = NewConsumer {
             name: self.name,
             created: self.created,

@@ -91,7 +91,8 @@ mod tests {
         server.publish_many("S", 5);
         let (files, disk) = (server.engine.files().clone(), server.disk().clone());
         let id = server.engine.hosted("$G", "S").expect("a stream");
-        let store = server.engine.entry_mut(id).expect("a stream").stream.store();
+        let store =
+            server.engine.entry_mut(id).expect("a stream").stream.store().free().expect("no job");
         let [end, all] = [3, 0].map(|it| StoreTail::read(store, it, usize::MAX).expect("readable"));
         let expected = format!("{all:?}");
 

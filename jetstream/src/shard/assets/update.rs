@@ -57,8 +57,8 @@ mod tests {
             let (id, now) = (bench.engine.hosted("$G", "S").expect("it runs"), bench.now);
             let stream = bench.engine.replica(id).expect("it runs");
             let config = StreamConfig { max_msgs: 2, ..stream.config().clone() };
-            let (config, stored) =
-                StreamUpdate::new(stream, config, follows_log).store(stream.store(), now);
+            let (config, stored) = StreamUpdate::new(stream, config, follows_log)
+                .store(stream.store().free().expect("no job"), now);
             assert_eq!((config.max_msgs, stored), (2, Ok(())));
             assert_eq!(stream.store().config().max_msgs, expected);
         }

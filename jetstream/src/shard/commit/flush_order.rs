@@ -32,8 +32,10 @@ impl FlushOrder {
 
 fn flush(stream: &mut Stream) {
     // An unreplicated stream delivers only what it has written.
-    if stream.is_replicated() && !stream.store().is_leased() {
+    if stream.is_replicated()
+        && let Some(store) = stream.store().free()
+    {
         // The store reports an error with its next message or sync.
-        stream.store().try_flush();
+        store.try_flush();
     }
 }

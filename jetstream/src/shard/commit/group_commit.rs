@@ -197,7 +197,7 @@ impl StreamEntry {
         let commit = self.stream.guarantees().commit;
         let is_durable = commit == Commit::Durable && !is_async && !is_replicated;
         // A flush runs on the shard, so a job takes its place if the flush would wait for syncs.
-        let flush_waits = !is_replicated && self.stream.store().flush_waits();
+        let flush_waits = !is_replicated && self.stream.store().with(|store| store.flush_waits());
         let syncs = in_files && (is_durable || flush_waits || !self.responses.is_empty());
 
         if syncs && self.sync.job != SyncJob::None {
@@ -387,7 +387,7 @@ impl StreamEntry {
     pub(crate) fn release_of_stream(&mut self, is_behind: bool, cx: &mut ShardContext<'_>) {
         if !self.responses.is_empty() && !self.subscriptions.is_changing() {
             let failed = self.stream.write_error().map(ToString::to_string);
-            let keeps_removals = self.stream.store().keeps_removals();
+            let keeps_removals = self.stream.store().with(|store| store.keeps_removals());
             let due = take_due(&mut self.responses, is_behind && failed.is_none());
             // Removals succeed on a full disk, even though nothing can be stored.
             let is_kept = |response: &PendingReply| keeps_removals && response.removes;

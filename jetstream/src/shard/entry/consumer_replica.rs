@@ -22,6 +22,7 @@ use crate::shard::{
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
+use crate::store::lease::StoreRef;
 use crate::types::{SequencePair, StreamSequence};
 use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
@@ -290,7 +291,8 @@ impl StreamEntry {
         }
 
         let is_new = leads && entry.consumer.committed_state().is_none();
-        if is_new && !Consumer::starts_quickly(entry.consumer.config(), self.stream.store()) {
+        let starts_quickly = |store| Consumer::starts_quickly(entry.consumer.config(), store);
+        if is_new && !self.stream.store().free().is_some_and(starts_quickly) {
             self.consumers.push_elected(id);
             self.queue.lag(cx.backlog, cx.ready);
             return Ok(());
@@ -307,7 +309,7 @@ impl StreamEntry {
     pub(crate) fn spawn_start(&mut self, cx: &mut ShardContext<'_>) -> bool {
         let Some(id) = self.consumers.pop_elected() else { return false };
         let start = self.successor_of(id, true, cx);
-        let search = move |store: &mut dyn Store| start?(store);
+        let search = move |store: &mut dyn Store| start?(StoreRef::Free(store));
         let (StoreState::Free(store) | StoreState::Lagging(store)) = self.store_state() else {
             self.consumers.push_elected(id);
             return false;
@@ -336,7 +338,7 @@ impl StreamEntry {
         id: ConsumerId,
         leads: bool,
         cx: &mut ShardContext<'_>,
-    ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
+    ) -> StoreResult<impl FnOnce(StoreRef<'_>) -> StoreResult<Consumer> + Send + use<>> {
         // Replicas in memory lose their state at every restart of all, and only an interest stream
         // tells what they had acknowledged.
         let is_interest = self.stream.config().retention == RetentionPolicy::Interest;
@@ -358,10 +360,12 @@ impl StreamEntry {
             store.force_update(state, cx.now)?;
         }
         let clock_skew = self.stream.replica_status().clock_skew;
-        Ok(move |messages: &mut dyn Store| {
+        Ok(move |mut messages: StoreRef<'_>| {
             let start = if recovers_backlog {
                 let seen = StreamSequence::ZERO;
-                Consumer::state_after_loss(store.config(), created, clock_skew, seen, messages)?
+                messages.with(|it| {
+                    Consumer::state_after_loss(store.config(), created, clock_skew, seen, it)
+                })?
             } else {
                 None
             };

@@ -26,6 +26,7 @@ use crate::shard::{
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
+use crate::store::lease::StoreRef;
 use crate::types::StreamSequence;
 use crate::util::time::DateTime;
 use crate::util::work_counter;
@@ -221,7 +222,7 @@ impl StreamEntry {
         let is_unsaved = is_replica && earlier.is_none() && initial.is_some();
 
         let clock_skew = self.stream.replica_status().clock_skew;
-        let create = move |messages: &mut dyn Store| {
+        let create = move |mut messages: StoreRef<'_>| {
             let own = if is_replica {
                 ConsumerStore::in_memory(&files.name, files.config)
             } else if is_damaged {
@@ -233,13 +234,10 @@ impl StreamEntry {
             let mut state = earlier.or(initial);
             if let Some(seen) = seen.filter(|_| !is_replica && state.is_none() && !own.has_state())
             {
-                state = Consumer::state_after_loss(
-                    own.config(),
-                    created.to_timestamp(),
-                    clock_skew,
-                    seen,
-                    messages,
-                )?;
+                state = messages.with(|store| {
+                    let created = created.to_timestamp();
+                    Consumer::state_after_loss(own.config(), created, clock_skew, seen, store)
+                })?;
             }
             builder.build(messages, own, state)
         };
@@ -250,6 +248,7 @@ impl StreamEntry {
                 && let StoreState::Free(store) = self.store_state()
             {
                 let name = name.to_owned();
+                let create = move |store: &mut dyn Store| create(StoreRef::Free(store));
                 store.spawn(cost, create, cx, |entry, made, cx| {
                     entry.add_created(name, made, cx);
                 });

@@ -461,12 +461,15 @@ fn confirm_job(
 fn has_passed_on(entry: &mut StreamEntry, worker: ConsumerId, job: StreamSequence) -> bool {
     if entry.consumers.len() < 2
         || !matches!(entry.store_state(), StoreState::Free(_))
-        || !entry.stream.store().is_cached(&Access::Remove(job))
+        || !entry.stream.store().with(|store| store.is_cached(&Access::Remove(job)))
     {
         return false;
     }
     // The removal meets the same error, and reports it.
-    let Ok(Some(subject)) = entry.stream.store().subject_for_sequence(job) else { return false };
+    let Ok(Some(subject)) = entry.stream.store().with(|store| store.subject_for_sequence(job))
+    else {
+        return false;
+    };
     entry.consumers.get(worker).is_some_and(|it| !it.consumer.takes(&subject))
         && entry.consumers.demand(job, &subject).is_needed
 }

@@ -155,7 +155,7 @@ pub(super) fn recover(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
 
     let is_shared = shares_messages(entry);
     let is_complete = stored.as_ref().map_or(!is_shared, |record| record.is_complete(last));
-    let is_foreign = is_shared && entry.stream.store().is_taken_over();
+    let is_foreign = is_shared && entry.stream.store().with(|store| store.is_taken_over());
     // A former replica has all its consumers, and a cluster creates them again.
     let knows_consumers = !entry.is_starting()
         || (!is_foreign && (is_complete || cx.files.has_confirmed_assignments()));

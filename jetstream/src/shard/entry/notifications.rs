@@ -58,7 +58,7 @@ impl Notifications {
         let id = left.pop()?;
         let consumer = &mut consumers.get_mut(id)?.consumer;
 
-        let mut cost = consumer.deliveries_under_way() + consumer.cost_of_filters(turn.store);
+        let mut cost = consumer.deliveries_under_way() + consumer.cost_of_filters(&turn.store);
         let is_done = match removal {
             Removal::Unknown => consumer.removed_many(turn),
             Removal::Purge { filter, first } => {
@@ -113,6 +113,7 @@ mod tests {
     use super::*;
     use crate::consumer::AlwaysInterested;
     use crate::shard::consumer_set::tests::{entry, store};
+    use crate::store::lease::StoreRef;
     use crate::util::time::Timestamp;
 
     #[test]
@@ -124,7 +125,8 @@ mod tests {
         notifications.begin_removal(Removal::Unknown, &set);
         set.remove(ConsumerId::new(2));
         let (store, visible, now) = (&mut store(), StreamSequence::ZERO, Timestamp::ZERO);
-        let mut turn = Turn { store, interest: &AlwaysInterested, visible, now };
+        let mut turn =
+            Turn { store: StoreRef::Free(store), interest: &AlwaysInterested, visible, now };
         let mut notified = Vec::new();
         while notifications.has_removal() {
             notified.extend(notifications.notify_removal(&mut set, &mut turn).map(|it| it.0.get()));

@@ -2,7 +2,8 @@
 
 use crate::shard::scheduler::run_queue::{RunQueue, Runnable};
 use crate::shard::scheduler::store_queue::StoreQueue;
-use crate::store::{Access, Store};
+use crate::store::Access;
+use crate::store::lease::StoreRef;
 
 /// How many accesses are remembered as prefetched: more than can wait for one stream at the same
 /// time.
@@ -37,13 +38,14 @@ pub(crate) struct Readers {
 impl Readers {
     /// Whether a job should load blocks before `access`. Right after such a job the answer is no,
     /// so that a block which cannot be loaded, or does not stay, stops nothing for good.
-    pub(super) fn needs_prefetch(&mut self, access: &Access<'_>, store: &mut dyn Store) -> bool {
+    pub(super) fn needs_prefetch(&mut self, access: &Access<'_>, store: StoreRef<'_>) -> bool {
         let known = self.prefetched.iter().position(|known| known == access);
         if let Some(position) = known {
             self.prefetched.remove(position);
             return false;
         }
-        !store.is_cached(access)
+        // A caller that meets a lease waits for the lease, and asks again.
+        store.free().is_some_and(|store| !store.is_cached(access))
     }
 
     pub(super) fn record_prefetch(&mut self, access: Access<'static>) {

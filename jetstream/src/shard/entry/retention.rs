@@ -143,7 +143,9 @@ impl Range {
         let mut sequence = first.max(stream.state().first_seq);
         // A replica only proposes removals here.
         let is_synced = matches!(prepared, Some(Preparation::Sync));
-        let waits = !is_synced && !stream.is_replicated() && stream.store().removal_waits();
+        let waits = !is_synced
+            && !stream.is_replicated()
+            && stream.store().with(|store| store.removal_waits());
         let is_queue = stream.config().retention == RetentionPolicy::WorkQueue;
         let mut spent = 0;
         for round in 0..MAX_RELEASED_PER_TURN {
@@ -154,7 +156,9 @@ impl Range {
                 break;
             }
             let is_loaded = round == 0 && prepared.is_some();
-            if !is_loaded && !stream.store().is_cached(&Access::Remove(sequence)) {
+            if !is_loaded
+                && !stream.store().with(|store| store.is_cached(&Access::Remove(sequence)))
+            {
                 return Ok(Some(rest(sequence, Some(Preparation::Load(sequence)))));
             }
 
@@ -176,7 +180,10 @@ impl Range {
         }
 
         // There may be a wide gap.
-        let first = stream.store().next_sequence_from(sequence).filter(|next| *next <= last);
+        let first = stream
+            .store()
+            .with(|store| store.next_sequence_from(sequence))
+            .filter(|next| *next <= last);
         Ok(first.map(|first| rest(first, None)))
     }
 }

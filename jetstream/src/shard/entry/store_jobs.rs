@@ -73,7 +73,7 @@ impl StoreHandle<'_> {
 
     /// The store, for work that fits into a turn.
     pub(crate) fn get(&mut self) -> &mut dyn Store {
-        self.entry.stream.store()
+        self.entry.stream.store().free().expect("a handle exists only without a lease")
     }
 
     /// Queues a job on the store. `done` gets the result [`Moment::AfterFirstRound`], unless the

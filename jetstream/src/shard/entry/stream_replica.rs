@@ -80,7 +80,7 @@ impl StreamEntry {
         let is_slow = self.changes_slowly();
         let cost = self.cost_by_size();
         let (true, StoreState::Free(store)) = (is_slow, self.store_state()) else {
-            let updated = update(self.stream.store());
+            let updated = self.stream.store().with(update);
             return Poll::Ready(self.adopt_config(updated, cx));
         };
         store.spawn(cost, update, cx, |entry, updated, cx| {
@@ -275,7 +275,7 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) -> Poll<R> {
         let (true, StoreState::Free(store)) = (is_slow, self.store_state()) else {
-            let changed = work(self.stream.store());
+            let changed = self.stream.store().with(work);
             return Poll::Ready(finish(&mut self.stream, changed, cx.now));
         };
         store.spawn(cost, work, cx, move |entry, changed, cx| {
@@ -299,7 +299,7 @@ impl StreamEntry {
         }
 
         let in_files = self.stream.config().storage == StorageType::File;
-        let waits = in_files && (erase || self.stream.store().removal_waits());
+        let waits = in_files && (erase || self.stream.store().with(|store| store.removal_waits()));
         let is_stored = self.stream.begin_removal(sequence);
         if is_stored && waits {
             // Earlier entries must be finished before the store leaves.
@@ -468,7 +468,7 @@ impl StreamEntry {
             return true;
         }
         if self.responses.is_empty() {
-            self.stream.store().mark_refill();
+            self.stream.store().notify(|store| store.mark_refill());
             // No group has the id 0, so nobody waits for this mark.
             self.hold_mark(GroupId::default(), cx);
         }

@@ -86,7 +86,8 @@ fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
         let acks: Vec<String> = replies.filter(|reply| reply.starts_with("$JS.ACK.")).collect();
         acks[1..].iter().for_each(|ack| bench.publish_in("$G", ack, "", "", "+ACK"));
         let Bench { engine, world, now, .. } = &mut bench;
-        let store = engine.streams.get_mut(id).expect("it runs").stream.store();
+        let store =
+            engine.streams.get_mut(id).expect("it runs").stream.store().free().expect("no job");
         let config = crate::config::StreamConfig { retention, ..store.config().clone() };
         store.update_config(config, *now).expect("only the files change");
         engine.remove_account("$G", *now, world);

@@ -61,5 +61,13 @@ fn an_idle_stream_on_an_idle_shard_gives_its_memory_to_a_busy_stream() {
     }
     let (shard, _) = &mut server.shards[0];
     let id = shard.hosted("$G", &idle).expect("the stream");
-    assert_eq!(shard.replica(id).expect("the stream").store().eviction_rank(server.now), None);
+    assert_eq!(
+        shard
+            .replica(id)
+            .expect("the stream")
+            .store()
+            .free()
+            .and_then(|it| it.eviction_rank(server.now)),
+        None
+    );
 }

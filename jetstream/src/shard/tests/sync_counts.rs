@@ -113,7 +113,7 @@ fn the_last_job_of_a_flow_is_durable_after_a_confirmation_or_a_pause() {
 
         let id = bench.engine.hosted("$G", "Q").expect("the stream");
         let entry = bench.engine.entry_mut(id).expect("it runs");
-        assert!(!entry.stream.store().has_unsynced(), "{reply:?}");
+        assert!(!entry.stream.store().with(|store| store.has_unsynced()), "{reply:?}");
         let info = after_power_loss(bench, &disk).api("CONSUMER.INFO.Q.c", "");
         assert_eq!(info["ack_floor"]["consumer_seq"], 13, "{reply:?}");
     }

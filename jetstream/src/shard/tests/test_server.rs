@@ -324,7 +324,11 @@ impl TestServer {
         let id = self.engine.hosted("$G", stream).expect("a stream");
         let entry = self.engine.streams.get_mut(id).expect("a stream");
         let next = entry.stream.last_sequence().next();
-        entry.stream.store().skip_many(next, count, self.now).expect("they are skipped");
+        entry
+            .stream
+            .store()
+            .with(|store| store.skip_many(next, count, self.now))
+            .expect("they are skipped");
         notice_changes(&mut entry.stream, self.now);
         self.run();
     }
@@ -354,7 +358,7 @@ impl TestServer {
         for subject in subjects {
             let message =
                 crate::store::NewMessage { subject: subject.as_bytes(), ..Default::default() };
-            stream.store().store_message(message, self.now).expect("room");
+            stream.store().with(|store| store.store_message(message, self.now)).expect("room");
         }
         notice_changes(stream, self.now);
     }

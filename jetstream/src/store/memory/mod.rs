@@ -19,6 +19,7 @@ mod subjects;
 
 use crate::backup::{Frozen, FrozenMessages};
 use crate::config::{DiscardPolicy, StorageType, StreamConfig};
+use crate::disk::DiskJob;
 use crate::schedules::{ScheduleEvent, Schedules};
 use crate::store::age::{AgeExpiry, AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
@@ -27,14 +28,15 @@ use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
 use crate::store::limits::{Admission, Held, limit};
 use crate::store::markers::MarkerProposals;
-use crate::store::message::StoredMessage;
+use crate::store::message::{MessageMetadata, StoredMessage};
 use crate::store::read_budget::ReadMeter;
 use crate::store::seqset::SequenceSet;
 use crate::store::source_positions::{ExportedPositions, SourcePosition, SourcePositions};
 use crate::store::timewheel::TimeWheel;
 use crate::store::{
-    DiscardNewCheck, Lookup, MAX_DELETED_LISTED, NewMessage, Pending, PurgeRequest, RandomSource,
-    Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
+    Access, DiscardNewCheck, Lookup, MAX_DELETED_LISTED, NewMessage, Pending, PurgeRequest,
+    RandomSource, Restored, Scrubbed, Search, Snapshot, SnapshotRequest, Store, StoreEffect,
+    Stored,
 };
 use crate::types::{MessageTtl, SimpleState, StreamSequence, StreamState};
 use crate::util::clock::ClockStep;
@@ -868,6 +870,136 @@ impl Store for MemoryStore {
 
     fn delete(&mut self) -> StoreResult<()> {
         self.stop(Timestamp::ZERO)
+    }
+
+    // A memory store has no disk: nothing fails, waits or is cached, and nothing is left to sync.
+
+    fn try_again(&mut self) -> StoreResult<()> {
+        Ok(())
+    }
+
+    fn is_taken_over(&self) -> bool {
+        false
+    }
+
+    fn keeps_removals(&self) -> bool {
+        true
+    }
+
+    fn has_room(&mut self, _bytes: u64) -> bool {
+        true
+    }
+
+    fn try_flush(&mut self) -> bool {
+        true
+    }
+
+    fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
+        self.sync().map(|_| None)
+    }
+
+    fn end_sync(&mut self) -> StoreResult<StreamSequence> {
+        Ok(self.durable_sequence())
+    }
+
+    fn mark_refill(&mut self) {}
+
+    fn has_unsynced(&self) -> bool {
+        false
+    }
+
+    fn flush_waits(&self) -> bool {
+        false
+    }
+
+    fn removal_waits(&self) -> bool {
+        false
+    }
+
+    fn prepare_removal(&mut self) -> StoreResult<()> {
+        Ok(())
+    }
+
+    fn is_cached(&mut self, _access: &Access<'_>) -> bool {
+        true
+    }
+
+    fn prefetch(&mut self, _access: &Access<'_>) {}
+
+    fn eviction_rank(&mut self, _now: Timestamp) -> Option<u64> {
+        None
+    }
+
+    fn release_memory(&mut self) {}
+
+    fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+        self.stop(now).map(|()| None)
+    }
+
+    // A memory store has no summaries, so these searches read the messages.
+
+    fn search_next(
+        &mut self,
+        filter: &SubjectFilter,
+        start: StreamSequence,
+        _allowance: &mut u64,
+    ) -> StoreResult<Search> {
+        self.load_next(filter, start).map(Search::Ended)
+    }
+
+    fn next_metadata(&mut self, start: StreamSequence) -> StoreResult<Option<MessageMetadata>> {
+        Ok(self.load_next(&SubjectFilter::All, start)?.found().map(MessageMetadata::from))
+    }
+
+    fn next_sequence_from(&mut self, start: StreamSequence) -> Option<StreamSequence> {
+        Some(self.load_next(&SubjectFilter::All, start).ok()?.found()?.sequence())
+    }
+
+    fn next_span_with_ids(
+        &self,
+        start: StreamSequence,
+    ) -> Option<(StreamSequence, StreamSequence)> {
+        Some((start, StreamSequence::new(u64::MAX)))
+    }
+
+    fn previous_span_from_source(
+        &self,
+        start: StreamSequence,
+        _is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Option<(StreamSequence, StreamSequence)> {
+        Some((StreamSequence::ZERO, start))
+    }
+
+    // A memory store loses all its messages or none, so a memory store is never repaired.
+
+    fn set_replicated(&mut self, _is_replica: bool) {}
+
+    fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
+        None
+    }
+
+    fn unreadable(&self) -> Option<StreamSequence> {
+        None
+    }
+
+    fn mark_missing(&mut self, _state: &ReplicatedState) {}
+
+    fn restore(&mut self, _messages: &[Restored<'_>]) -> StoreResult<u64> {
+        Ok(0)
+    }
+
+    fn lost_between(&mut self, _first: u64, _last: u64) -> StoreResult<Vec<u64>> {
+        Ok(Vec::new())
+    }
+
+    fn forget_lost(&mut self, _first: StreamSequence, _last: StreamSequence) {}
+
+    fn scrub(&mut self, _from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+        Ok(None)
+    }
+
+    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+        self.scrub(from)
     }
 }
 

@@ -405,7 +405,7 @@ impl Stream {
             return Err(error.clone());
         }
         if self.store.durable_sequence() < last {
-            self.store.sync()?;
+            self.store.with(|store| store.sync())?;
         }
         self.atomic.durable(last);
         Ok(())
@@ -720,7 +720,9 @@ impl Stream {
         if !self.config.allow_atomic || self.config.num_replicas > 1 {
             return Ok(());
         }
-        let newest = self.store.load_previous(&SubjectFilter::All, self.last_sequence)?;
+        let newest = self
+            .store
+            .with(|store| store.load_previous(&SubjectFilter::All, self.last_sequence))?;
         let Some(newest) = newest.found() else { return Ok(()) };
         let fields = PublishHeaders::parse(newest.header());
         let member = given(fields.batch_id).zip(fields.batch_sequence.and_then(number));

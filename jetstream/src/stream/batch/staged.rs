@@ -98,7 +98,7 @@ impl Stream {
             let subjects = &staged.subjects;
             let is_other = |scheduler: &[u8]| match subjects.get(scheduler) {
                 Some(subject) => Ok(!subject.is_schedule),
-                None => is_no_schedule(&mut **store, scheduler),
+                None => store.with(|it| is_no_schedule(it, scheduler)),
             };
             let subject = &proposal.subject;
             let config = &self.config;
@@ -227,8 +227,8 @@ impl Stream {
             return full(StoreError::MaxBytes);
         }
         if self.config.discard_new_per_subject && !has_rollup {
-            let totals = self.store.subjects_totals(&proposal.subject);
-            let totals = totals.map_err(|error| unreadable(error, &*self.store))?;
+            let totals = self.store.with(|store| store.subjects_totals(&proposal.subject));
+            let totals = totals.map_err(|error| unreadable(error, self.store.lost()))?;
             let held = totals
                 .iter()
                 .find(|(subject, _)| **subject == *proposal.subject)

@@ -431,7 +431,7 @@ fn batch_is_not_acknowledged_after_the_store_refused_a_message() {
     let mut bench = Bench::new(atomic());
     bench.put("foo.a");
     // Only the store knows of the limit, so the checks pass.
-    bench.stream.store().update_config(one_per_subject(), START).expect("open");
+    bench.stream.store().with(|store| store.update_config(one_per_subject(), START)).expect("open");
     let response = commit(&mut bench, &[("foo.a", &[]), ("foo.b", &[])]);
     is_error(&response, ErrorKind::StreamStoreFailed);
     assert_eq!(bench.held(), [1]);

@@ -362,7 +362,7 @@ impl Stream {
         if special.iter().any(Option::is_some) {
             return Ok(false);
         }
-        match self.store.load(sequence) {
+        match self.store.with(|store| store.load(sequence)) {
             Ok(Some(stored)) => {
                 Ok(stored.timestamp() == committed.timestamp
                     && stored.payload() == committed.payload)
@@ -383,7 +383,9 @@ impl Stream {
                 replica.truncation = Truncation::Wanted(last);
                 return Err(NotApplied::Busy);
             }
-            self.store.truncate(last, now).map_err(|error| self.not_applied(error))?;
+            self.store
+                .with(|store| store.truncate(last, now))
+                .map_err(|error| self.not_applied(error))?;
             self.forget_truncated();
         } else if !was_tried {
             return Ok(());
@@ -418,7 +420,7 @@ impl Stream {
     ) -> StoreResult<bool> {
         let sequence = self.last_sequence.next();
         if committed.is_skip() {
-            self.last_sequence = self.store.skip(sequence, now)?;
+            self.last_sequence = self.store.with(|store| store.skip(sequence, now))?;
             self.drain_store();
             return Ok(true);
         }
@@ -448,7 +450,8 @@ impl Stream {
 
         let actions = PostStoreActions::of(fields);
         if committed.verdict == Verdict::NoInterest {
-            self.last_sequence = self.store.skip_no_interest(sequence, committed.timestamp)?;
+            self.last_sequence =
+                self.store.with(|store| store.skip_no_interest(sequence, committed.timestamp))?;
             self.record_source_position(&proposal.header, committed.timestamp);
             self.record_skipped_firing(&proposal.header, now);
             self.record_message_id(actions.message_id, sequence, committed.timestamp);
@@ -472,7 +475,10 @@ impl Stream {
             let time = committed.timestamp;
             let check = DiscardNewCheck::Skip;
             let jobs_before = self.jobs_of_full_queue(self.stored_size(&proposal));
-            let stored = match self.store.store_raw_message(message, sequence, time, check, now) {
+            let stored = match self
+                .store
+                .with(|store| store.store_raw_message(message, sequence, time, check, now))
+            {
                 Ok(stored) => stored,
                 Err(
                     error @ (StoreError::MaxMessages
@@ -491,7 +497,7 @@ impl Stream {
             if fields.schedule.is_some() {
                 let event =
                     ScheduleEvent::Committed { sequence, header: header.clone(), timestamp: time };
-                self.store.record_schedule_event(event, now);
+                self.store.notify(move |store| store.record_schedule_event(event, now));
             }
             if fields.stream_source.is_some() && self.config.sources.is_empty() {
                 self.record_source_position(&header, stored.timestamp);
@@ -636,11 +642,11 @@ impl Stream {
     /// Those of the store.
     pub fn committed_state(&mut self, with_sources: bool) -> StoreResult<Vec<u8>> {
         let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
-        let encoded = self.store.encoded_state(failed)?;
+        let encoded = self.store.with(|store| store.encoded_state(failed))?;
         if !with_sources || self.config.sources.is_empty() {
             return Ok(encoded);
         }
-        let positions = self.store.source_positions();
+        let positions = self.store.peek(|store| store.source_positions());
         let sources = positions.known().map(|(name, at)| (name.to_vec(), at.clone())).collect();
         Ok(ReplicatedState { sources, ..ReplicatedState::decode(&encoded)? }.encode())
     }
@@ -677,7 +683,8 @@ impl Stream {
         let Some(replica) = &mut self.replica else { return };
         let reached = replica.sources.take_if(|(last, _)| *last <= self.last_sequence);
         for (name, position) in reached.into_iter().flat_map(|(_, sources)| sources) {
-            self.store.set_source_position(&String::from_utf8_lossy(&name), position);
+            self.store
+                .with(|store| store.set_source_position(&String::from_utf8_lossy(&name), position));
         }
     }
 
@@ -702,7 +709,9 @@ impl Stream {
         let ReplicatedMessage { subject, header, payload, timestamp, .. } = committed;
         let message = NewMessage { subject, header, payload, ttl };
         let check = DiscardNewCheck::Skip;
-        if let Err(error) = self.store.store_raw_message(message, sequence, *timestamp, check, now)
+        if let Err(error) = self
+            .store
+            .with(|store| store.store_raw_message(message, sequence, *timestamp, check, now))
         {
             self.replica_write_failed(committed, &error);
             return Err(error);
@@ -728,7 +737,10 @@ impl Stream {
 
     /// Whether the store cannot read this message any more.
     pub fn is_lost(&mut self, sequence: StreamSequence) -> bool {
-        matches!(self.store.load(sequence), Err(StoreError::CorruptMessage { .. }))
+        matches!(
+            self.store.with(|store| store.load(sequence)),
+            Err(StoreError::CorruptMessage { .. })
+        )
     }
 
     /// Completes a repair with the result of [`Repairs::apply_to`].
@@ -760,7 +772,7 @@ impl Stream {
         if first > next.get() {
             return Err(StoreError::SequenceMismatch);
         }
-        if let Err(error) = self.store.skip_many(next, end - next.get(), now) {
+        if let Err(error) = self.store.with(|store| store.skip_many(next, end - next.get(), now)) {
             self.store_failed(error.clone());
             return Err(error);
         }

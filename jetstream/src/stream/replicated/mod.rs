@@ -223,7 +223,7 @@ impl Stream {
     pub fn replicate(&mut self, limits: QueueLimits, now: Timestamp) {
         let position = StreamSequence::new(self.config.first_seq).previous();
         self.replica = Some(Box::new(Replica { position, limits, ..Replica::default() }));
-        self.store.set_replicated(true);
+        self.store.with(|store| store.set_replicated(true));
         self.choose_expiry();
         self.stop_sourcing();
         self.atomic.clear();
@@ -233,7 +233,7 @@ impl Stream {
     /// Makes the replica an unreplicated stream.
     pub fn stand_alone(&mut self) {
         self.replica = None;
-        self.store.set_replicated(false);
+        self.store.with(|store| store.set_replicated(false));
         self.take_over_timers();
     }
 
@@ -242,7 +242,7 @@ impl Stream {
     fn take_over_timers(&mut self) {
         self.choose_expiry();
         self.internal.clear();
-        self.store.reset_proposals();
+        self.store.notify(|store| store.reset_proposals());
     }
 
     /// With strong reads, messages expire through the log: by its own clock, a replica would show a
@@ -250,11 +250,11 @@ impl Stream {
     pub(super) fn choose_expiry(&mut self) {
         let follows_log = self.replica.as_ref().is_some_and(|replica| !replica.follows_go_leader);
         let is_strong = self.guarantees.reads == ReadConsistency::Strong;
-        self.store.set_proposes_expiry(follows_log && is_strong);
+        self.store.notify(move |store| store.set_proposes_expiry(follows_log && is_strong));
 
         // A message from a Go server does not show that one still leads: it may be replayed.
         let rule = self.replica_status().age_rule;
-        self.store.set_age_rule(rule);
+        self.store.notify(move |store| store.set_age_rule(rule));
     }
 
     /// Whether the stream is a replica.

@@ -714,7 +714,7 @@ impl Stream {
         // Storing may raise the TTL, which changes the header's length.
         let (_, header) = self.time_to_live(&fields, &proposal.header)?;
         let checked = self.check_discard_new(proposal, &header);
-        checked.map_err(|error| unreadable(error, &*self.store))
+        checked.map_err(|error| unreadable(error, self.store.lost()))
     }
 
     /// Makes the store's check for a stream that discards new messages, which replicas skip.
@@ -726,7 +726,7 @@ impl Stream {
         };
 
         let of_subject = if self.config.max_msgs_per_subject > 0 {
-            let totals = self.store.subjects_totals(subject)?;
+            let totals = self.store.with(|store| store.subjects_totals(subject))?;
             totals.iter().find(|(other, _)| **other == *subject).map_or(0, |(_, count)| *count)
         } else {
             0
@@ -737,7 +737,8 @@ impl Stream {
         let size = stored_size(header, &proposal.payload);
         Admission::check(&self.config, held, header, size)?.confirm(|| {
             let filter = SubjectFilter::Literal(subject.into());
-            let oldest = self.store.load_next(&filter, state.first_seq)?.found();
+            let oldest =
+                self.store.with(|store| store.load_next(&filter, state.first_seq))?.found();
             Ok(oldest.map_or(0, |oldest| stored_size(oldest.header(), oldest.payload())))
         })?;
         Ok(())

@@ -181,8 +181,8 @@ impl Stream {
             let load = |store: &mut dyn Store| store.next_metadata(start);
             // The driver prefetches only the first message of a part.
             let found = match round {
-                0 => Some(load(&mut *self.store)),
-                _ => quickly(&mut *self.store, &mut allowance, load),
+                0 => Some(self.store.with(load)),
+                _ => self.store.with(|store| quickly(store, &mut allowance, load)),
             };
             let Some(found) = found else { break };
             let Ok(Some(message)) = found else {
@@ -217,7 +217,7 @@ impl Stream {
                     goes_on = false;
                     break;
                 }
-                if let Err(error) = self.store.remove(next) {
+                if let Err(error) = self.store.with(|store| store.remove(next)) {
                     self.store_failed(error);
                     goes_on = false;
                     break;

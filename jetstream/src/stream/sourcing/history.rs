@@ -199,7 +199,7 @@ impl Stream {
         let mut conflict = conflict_at(state.last_seq.get());
         // Sequences that were only skipped have the time of the message before them.
         if conflict.is_some()
-            && let Some(message) = self.store.load_last(&SubjectFilter::All)?
+            && let Some(message) = self.store.with(|store| store.load_last(&SubjectFilter::All))?
             && message.timestamp() == state.last_time
         {
             conflict = conflict_at(message.sequence().get());
@@ -223,7 +223,11 @@ impl Stream {
             return;
         }
         let sequence = StreamSequence::new(delivery.stream_sequence);
-        let error = match self.store.load_next(&SubjectFilter::All, sequence).map(|it| it.found()) {
+        let error = match self
+            .store
+            .with(|store| store.load_next(&SubjectFilter::All, sequence))
+            .map(|it| it.found())
+        {
             Ok(Some(own))
                 if own.sequence() == sequence && own.timestamp() != delivery.timestamp =>
             {

@@ -117,7 +117,7 @@ impl Stream {
             self.propose_gap(last);
             return Ok(());
         }
-        self.store.skip_many(self.last_sequence.next(), count, now)?;
+        self.store.with(|store| store.skip_many(self.last_sequence.next(), count, now))?;
         self.drain_store();
         self.last_sequence = last;
         Ok(())

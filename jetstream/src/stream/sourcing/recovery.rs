@@ -86,20 +86,23 @@ pub(super) fn has_sourced_since(
 
     let link = stream.sourcing.link(number).filter(|_| !next.is_zero());
     let Some(link) = link else { return Ok(Poll::Ready(false)) };
-    let known = stream.store.source_positions();
+    let known = stream.store.peek(|store| store.source_positions());
     let mut filter = stream.filter_for(&[number]);
     let mut allowance = ALLOWANCE;
     for _ in 0..MAX_SEARCHED_PER_TURN {
         let start = *next;
-        let quick =
-            quickly(&mut *stream.store, &mut allowance, |it| it.load_previous(&filter, start));
+        let quick = stream
+            .store
+            .with(|store| quickly(store, &mut allowance, |it| it.load_previous(&filter, start)));
         let is_slow = quick.is_none();
         if is_slow && !filter.is_all() {
             // With a filter, one lookup may load any number of blocks.
             filter = SubjectFilter::All;
             continue;
         }
-        let found = quick.unwrap_or_else(|| stream.store.load_previous(&filter, start))?.found();
+        let found = quick
+            .unwrap_or_else(|| stream.store.with(|store| store.load_previous(&filter, start)))?
+            .found();
         let Some(message) = found.filter(|it| it.timestamp() >= time) else {
             return Ok(Poll::Ready(false));
         };
@@ -123,7 +126,7 @@ impl Stream {
             return;
         }
 
-        let known = self.store.source_positions();
+        let known = self.store.peek(|store| store.source_positions());
         // This dates a position without a time, before other sources and publishers move it on.
         let last_time = self.store.fast_state().last_time;
         wanted.retain(|number| {
@@ -148,13 +151,15 @@ impl Stream {
                     let mut links = wanted.iter().filter_map(|number| self.sourcing.link(*number));
                     links.any(|link| is_of_link(&from, link))
                 };
-                let Some(span) = self.store.previous_span_from_source(next, &is_wanted) else {
+                let Some(span) =
+                    self.store.peek(|store| store.previous_span_from_source(next, &is_wanted))
+                else {
                     break;
                 };
                 (span_start, next) = span;
             }
 
-            let message = match self.store.load_previous(&filter, next) {
+            let message = match self.store.with(|store| store.load_previous(&filter, next)) {
                 Ok(Lookup::Found(message)) => message,
                 Ok(Lookup::Exhausted(_)) => break,
                 Err(error) => return self.postpone_positions(&wanted, &error),
@@ -171,7 +176,9 @@ impl Stream {
                 let is_from = is_of_link(&from, link);
                 if is_from {
                     link.resume_after(position.clone());
-                    self.store.set_source_position(&link.index_name, position.clone());
+                    self.store.with(|store| {
+                        store.set_source_position(&link.index_name, position.clone())
+                    });
                 }
                 !is_from
             });
@@ -200,7 +207,7 @@ impl Stream {
                 headers::value(header, headers::STREAM_SOURCE).and_then(read_source_header)
         {
             position.stored = stored;
-            self.store.set_source_position(&name, position);
+            self.store.with(|store| store.set_source_position(&name, position));
         }
     }
 

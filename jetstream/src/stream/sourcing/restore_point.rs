@@ -204,8 +204,9 @@ impl Stream {
         if last_seq >= self.last_sequence.get() {
             return Ok(None);
         }
-        let next =
-            self.store.load_next(&SubjectFilter::All, StreamSequence::new(last_seq).next())?;
+        let next = self.store.with(|store| {
+            store.load_next(&SubjectFilter::All, StreamSequence::new(last_seq).next())
+        })?;
         Ok(next.found().filter(|message| message.timestamp() < time).map(|_| point.mirror_error()))
     }
 }

@@ -715,7 +715,7 @@ fn source_starts_where_it_is_told_to_or_at_the_last_local_time() {
     bench.stream.remove(sequence(1), START).expect("open");
     assert_eq!(request(&mut bench).config()["opt_start_time"], "2020-01-01T00:00:00Z");
     // As in a stream that a Go server has left without positions.
-    bench.stream.store().import_source_positions(None);
+    bench.stream.store().notify(move |store| store.import_source_positions(None));
     bench.stream.start(bench.now);
     let config = request(&mut bench).config();
     assert_eq!(config["deliver_policy"], "by_start_time");
@@ -1014,7 +1014,7 @@ fn a_position_without_a_time_goes_back_only_if_it_may_be_from_before_the_restore
         bench.wait(Duration::from_secs(2));
         deliver(&mut bench, deliveries, "a", 1, 1, &[]);
         if is_removed {
-            bench.stream.store.remove(sequence(1)).expect("stored");
+            bench.stream.store.with(|store| store.remove(sequence(1))).expect("stored");
         }
         bench.stream.sourcing.link_mut(0).expect("a source").taken_time = None;
 
@@ -1038,7 +1038,7 @@ fn the_search_for_the_time_of_a_position_takes_turns() {
             bench.put("own");
         }
         if is_removed {
-            bench.stream.store.remove(sequence(1)).expect("stored");
+            bench.stream.store.with(|store| store.remove(sequence(1))).expect("stored");
         }
         bench.stream.sourcing.link_mut(0).expect("a source").taken_time = None;
         let taken = |bench: &Bench| bench.stream.sourcing.link(0).expect("a source").taken;
@@ -1281,7 +1281,7 @@ fn a_restarted_source_dates_its_position_by_its_own_clock() {
                 asking_again(StreamConfig { sources: vec![origin("O")], ..config(&["own"]) });
             if !is_dated {
                 let position = SourcePosition { sequence: 2, ..SourcePosition::default() };
-                bench.stream.store.set_source_position("O > >", position);
+                bench.stream.store.with(|store| store.set_source_position("O > >", position));
             }
             bench.stream.start(bench.now);
             bench.put("own");

@@ -30,7 +30,7 @@ fn get_last(bench: &mut Bench, subject: &str, body: &str) -> Vec<(String, String
 
 /// Takes one step of a reply.
 fn step(bench: &mut Bench, response: &mut DirectGet) -> Option<Outbound> {
-    let reading = response.read(bench.stream.store());
+    let reading = bench.stream.store().with(|store| response.read(store));
     bench.stream.advance_direct(response, reading)
 }
 
@@ -269,7 +269,7 @@ fn api_request_for_a_message_has_rules_of_its_own() {
         let request: GetRequest = serde_json::from_str(body).expect("readable");
         request.check_single()?;
         let found = request
-            .find(bench.stream.store())
+            .find(bench.stream.store().free().expect("no job"))
             .expect("readable")
             .map(|message| message.sequence().get());
         found.ok_or(ApiError::from(ErrorKind::NoMessageFound))

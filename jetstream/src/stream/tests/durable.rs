@@ -80,7 +80,11 @@ fn responses(stream: &mut Stream) -> Vec<String> {
 fn payloads(stream: &mut Stream) -> Vec<String> {
     (1..=stream.last_sequence().get())
         .map(|number| {
-            let message = stream.store().load(sequence(number)).expect("readable").expect("held");
+            let message = stream
+                .store()
+                .with(|store| store.load(sequence(number)))
+                .expect("readable")
+                .expect("held");
             String::from_utf8(message.payload().to_vec()).expect("text")
         })
         .collect()

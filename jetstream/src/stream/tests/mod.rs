@@ -85,15 +85,15 @@ impl Stream {
     ) -> Result<(), ApiError> {
         self.check_delete()?;
         let removed = match erase {
-            Some(random) => self.store.erase(sequence, random),
-            None => self.store.remove(sequence),
+            Some(random) => self.store.with(|store| store.erase(sequence, random)),
+            None => self.store.with(|store| store.remove(sequence)),
         };
         self.end_delete(sequence, removed, now)
     }
 
     /// Removes one message; false when there was none.
     pub(crate) fn remove(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<bool> {
-        let removed = self.store.remove(sequence);
+        let removed = self.store.with(|store| store.remove(sequence));
         self.settle(now);
         removed
     }
@@ -101,7 +101,7 @@ impl Stream {
     /// Purges for a client; returns how many messages that removed.
     pub(crate) fn purge(&mut self, request: PurgeRequest, now: Timestamp) -> Result<u64, ApiError> {
         self.check_purge(&request)?;
-        let purged = PurgedStore::of(&mut *self.store, &request);
+        let purged = self.store.with(|store| PurgedStore::of(store, &request));
         self.end_purge(request, purged, now)
     }
 
@@ -111,7 +111,7 @@ impl Stream {
         config: StreamConfig,
         now: Timestamp,
     ) -> StoreResult<()> {
-        let updated = self.store.update_config(config.clone(), now);
+        let updated = self.store.with(|store| store.update_config(config.clone(), now));
         self.adopt_config(config, now);
         updated
     }
@@ -222,7 +222,11 @@ impl Bench {
     }
 
     pub(super) fn load(&mut self, number: u64) -> StoredMessage {
-        self.stream.store().load(sequence(number)).expect("readable").expect("stored")
+        self.stream
+            .store()
+            .with(|store| store.load(sequence(number)))
+            .expect("readable")
+            .expect("stored")
     }
 
     pub(super) fn header_of(&mut self, number: u64) -> String {
@@ -235,7 +239,7 @@ impl Bench {
 
     /// The sequences held.
     pub(super) fn held(&mut self) -> Vec<u64> {
-        let state = self.stream.store().state();
+        let state = self.stream.store().with(|store| store.state());
         (state.first_seq.get().max(1)..=state.last_seq.get())
             .filter(|number| !state.deleted.contains(number))
             .collect()

@@ -477,7 +477,7 @@ fn read(replica: &mut jetstream::stream::Stream) -> Result<Content, String> {
     let mut next = 1.into();
     while let Some(message) = replica
         .store()
-        .load_next(&SubjectFilter::All, next)
+        .with(|store| store.load_next(&SubjectFilter::All, next))
         .map_err(|error| error.to_string())?
         .found()
     {

@@ -234,7 +234,7 @@ impl StreamReplica {
             && last_lost > stream.last_sequence()
         {
             let next = stream.last_sequence().next();
-            stream.store().forget_lost(next, last_lost);
+            stream.store().with(|store| store.forget_lost(next, last_lost));
         }
     }
 

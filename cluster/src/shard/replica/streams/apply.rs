@@ -735,7 +735,7 @@ mod tests {
                     .hosted("A", "S")
                     .and_then(|id| member.engine_mut().replica(id))
                     .expect("a replica");
-                replica.store().truncate(2.into(), now).expect("cut");
+                replica.store().with(|store| store.truncate(2.into(), now)).expect("cut");
                 replica.sync().expect("synced");
                 cluster.kill(follower, false);
             }

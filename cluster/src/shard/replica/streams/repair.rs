@@ -229,7 +229,9 @@ impl Repair {
         {
             let last = if is_up_to_date { last } else { last.min(stream.position().get()) };
             // A store that cannot tell gives nothing up.
-            let Ok(lost) = stream.store().lost_between(first, last) else { return repairs };
+            let Ok(lost) = stream.store().with(|store| store.lost_between(first, last)) else {
+                return repairs;
+            };
             self.unrecoverable += lost.len() as u64;
             if let Some((lowest, highest)) = lost.first().zip(lost.last()) {
                 repairs.gone.push((*lowest, (highest - lowest).saturating_add(1)));
@@ -292,7 +294,10 @@ impl StreamReplica {
         let mut replies: Vec<Bytes> = if catch_up.is_repair() {
             let last = request.last_seq.min(request.first_seq.saturating_add(SPAN - 1));
             let last = last.min(stream.position().get());
-            let Ok(lost) = stream.store().lost_between(request.first_seq, last) else { return };
+            let Ok(lost) = stream.store().with(|store| store.lost_between(request.first_seq, last))
+            else {
+                return;
+            };
             lost.into_iter().map(StreamSequence::new).map(also_lost).collect()
         } else {
             if request.is_repair() {
