@@ -78,7 +78,6 @@ use crate::consumer::store::run::filter_digest;
 use crate::consumer::store::state::ConsumerState;
 use crate::disk::DiskJob;
 use crate::problem::RecentCount;
-use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::lease::StoreRef;

@@ -696,8 +696,9 @@ impl Router {
         self.serve_asset_request(&asset, &call, request, assets, cx);
     }
 
-    /// Holds a request that is not repeatable, if this server is the former leader of its asset or
-    /// has got it from that one; see [`passed_requests`]. Returns whether the request waits.
+    /// Holds a request that is not repeatable, if this server is the former leader of its asset,
+    /// has got it from that one (see [`passed_requests`]), or leads but may not serve yet. Returns
+    /// whether the request waits.
     fn hold_between_leaders(
         &mut self,
         asset: &Asset,
@@ -705,7 +706,9 @@ impl Router {
         assets: &mut Assets,
         cx: &ClusterContext<'_>,
     ) -> bool {
-        if is_copy(request.message) && assets.awaits_leader(asset, cx) {
+        if (is_copy(request.message) && assets.awaits_leader(asset, cx))
+            || assets.prepares_to_serve(asset, cx.engine)
+        {
             self.wait(request, Awaited::Lead(asset.clone()), cx);
             return true;
         }
@@ -964,13 +967,6 @@ impl Router {
                 request.serve_locally(cx);
             }
             Call::Stream { call: StreamCall::Snapshot, .. } => {
-                // The backup would show messages as removed that a peer may still have.
-                let group = assets.replicas().group_of(asset, cx.engine);
-                let replica = group.and_then(|id| assets.replicas().stream(id));
-                if replica.is_some_and(|it| it.has_absences()) {
-                    return request.refuse(call, ErrorKind::ClusterNotAvail.into(), cx);
-                }
-
                 let has_old_peers = cx.meta_members().iter().any(|peer| cx.nodes.is_old(*peer));
                 cx.engine_context().set_old_peers(has_old_peers);
                 // The engine reports what is wrong with a request.

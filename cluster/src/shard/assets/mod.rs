@@ -112,12 +112,20 @@ impl Assets {
         self.confirmations.waits()
     }
 
-    /// Whether this server leads an asset, or has its only replica.
+    /// Whether this server leads an asset and may serve it, or has its only replica.
     pub(crate) fn leads_asset(&self, asset: &Asset, engine: &Shard) -> bool {
         let Some(local) = local_id(asset, engine) else { return false };
         self.replicas.group_id(local).is_none_or(|id| {
             self.registry.get(id).is_some_and(|group| group.leads.is_some())
                 && self.replicas.consumer(id).is_none_or(ConsumerReplica::delivers)
+        }) && !self.prepares_to_serve(asset, engine)
+    }
+
+    /// Whether this server leads a stream, but has yet to find out whether its store is complete.
+    pub(crate) fn prepares_to_serve(&self, asset: &Asset, engine: &Shard) -> bool {
+        let replica = self.replicas.group_of(asset, engine).and_then(|id| self.replicas.stream(id));
+        replica.is_some_and(|replica| {
+            replica.leads() && engine.stream(replica.stream()).is_some_and(|it| !it.leads())
         })
     }
 

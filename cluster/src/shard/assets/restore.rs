@@ -110,10 +110,7 @@ impl Restore {
 fn is_served(asset: &Asset, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
     let Some((group, _)) = cx.meta.assigned_group(asset, cx.nodes) else { return false };
     let has_joined = assets.replicas().group_of(asset, cx.engine).is_some();
-    let is_ready = |id| cx.engine.stream(id).is_some_and(Stream::leads);
-    let leads = assets.leads_asset(asset, cx.engine)
-        && (asset.consumer.is_some()
-            || cx.engine.hosted(&asset.account, &asset.stream).is_some_and(is_ready));
+    let leads = assets.leads_asset(asset, cx.engine);
     !group.is_replicated() || (has_joined && (leads || assets.successor(asset, cx).is_some()))
 }
 

@@ -32,7 +32,8 @@ impl Verification {
     pub(super) fn has_passed(&self, stream: &Stream) -> bool {
         let has_blocks =
             stream.config().storage == StorageType::File && stream.state().messages > 0;
-        (self.is_read || !has_blocks) && !has_known_damage(stream)
+        // A leader does not serve while messages are absent that a peer may have.
+        (self.is_read || !has_blocks) && !has_known_damage(stream) && stream.leads()
     }
 
     /// Starts a job that reads the next block, unless the replica is busy or must recover first.

@@ -119,6 +119,7 @@ impl Unapplied {
             None if index_of(self.newest.front()?) == next => self.pop_oldest()?,
             None => return None,
         };
+        assert_eq!(index_of(&record), next, "entries are applied in order, and once");
         self.handed_over = next;
         Some(record)
     }

@@ -11,6 +11,7 @@ use crate::meta::group::Group;
 use crate::meta::nodes::Nodes;
 use crate::raft::types::PeerId;
 use crate::shard::ServerShard;
+use crate::shard::replica::streams::Condition;
 use jetstream::problem::{Finding, Kind};
 use jetstream::shard::{Inspection, StreamId};
 use jetstream::util::time::Timestamp;
@@ -128,15 +129,16 @@ fn replica_finding(view: ClusterView<'_>, id: StreamId) -> Option<Finding> {
     let (account, name) = (stream.account(), stream.config().name.as_str());
     let own = &view.settings.server_name;
 
+    let condition = replica.condition(stream, view.groups);
     let finding = if let Some(error) = replica.failure() {
         Finding::new(Kind::StreamDegraded, format!("Stopped: {own}.")).with_detail(error)
-    } else if let Some((first, last)) = replica.missing_everywhere() {
+    } else if let Condition::MissingEverywhere { first, last } = condition {
         let cause = format!(
             "No replica has its messages from {first} to {last}. Put their files back, or accept \
              the loss."
         );
         Finding::new(Kind::StreamUnavailable, cause)
-    } else if stream.lost().is_some() {
+    } else if matches!(condition, Condition::Damaged { .. }) {
         Finding::new(Kind::StreamDegraded, format!("Repairing damaged messages: {own}."))
     } else {
         let degraded = view.degraded(&view.meta.assignments().stream(account, name)?.assignment)?;

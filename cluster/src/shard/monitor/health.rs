@@ -21,6 +21,7 @@ use crate::shard::assets::restore::Restores;
 use crate::shard::control::asset;
 use crate::shard::meta::membership::quorum_report;
 use crate::shard::meta::start_time::StartTime;
+use crate::shard::replica::streams::Condition;
 use jetstream::shard::{AssetId, GroupId, StoredStreams, Unhealthy};
 use jetstream::util::time::Timestamp;
 use parser::compat::quote::quote;
@@ -238,30 +239,24 @@ impl Check<'_> {
         if replica.cannot_read() {
             return Some("stream cannot read some of its messages".to_owned());
         }
-        if let Some((first, last)) = engine.stream(local).and_then(|stream| stream.lost()) {
-            return Some(format!(
-                "stream awaits the repair of messages between {first} and {last}"
-            ));
-        }
 
-        if let Some((first, last)) = replica.missing_everywhere() {
-            return Some(format!(
-                "stream catching up: no replica has the messages from {first} to {last}"
-            ));
-        }
-        if replica.is_catching_up() || replica.awaits_snapshot() {
-            return Some("stream catching up".to_owned());
-        }
-        if replica.recovers_from_loss() || replica.has_absences() {
-            let problem = self.group_problem(id, &assignment.group, replica.leads());
-            return problem.or_else(|| Some("stream catching up".to_owned()));
-        }
-
+        let group_problem = || self.group_problem(id, &assignment.group, replica.leads());
+        let catching_up = || Some("stream catching up".to_owned());
         let is_stalled = self.cluster.groups.raft(id).is_some_and(|it| it.has_stalled_disk(time));
-        if !is_stalled && replica.current_at().is_some_and(|at| time < at + RECENTLY) {
-            return None;
+        let is_current = !is_stalled && replica.current_at().is_some_and(|at| time < at + RECENTLY);
+        match replica.condition(engine.stream(local)?, self.cluster.groups) {
+            Condition::MissingEverywhere { first, last } => Some(format!(
+                "stream catching up: no replica has the messages from {first} to {last}"
+            )),
+            Condition::Damaged { first, last } => {
+                Some(format!("stream awaits the repair of messages between {first} and {last}"))
+            }
+            Condition::CatchingUp => catching_up(),
+            Condition::InDoubt => group_problem().or_else(catching_up),
+            _ if replica.recovers_from_loss() => group_problem().or_else(catching_up),
+            Condition::Whole if is_current => None,
+            Condition::Whole | Condition::Replaying => group_problem(),
         }
-        self.group_problem(id, &assignment.group, replica.leads())
     }
 
     fn consumer_problem(&self, assignment: &ConsumerAssignment) -> Option<String> {

@@ -31,7 +31,7 @@ use jetstream::store::message::StoredMessage;
 use jetstream::store::{Access, Lookup};
 use jetstream::stream::{ReplicatedMessage, StoreRules, Stream};
 use jetstream::types::StreamSequence;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// How long the leader waits for the next acknowledgement.
@@ -241,6 +241,12 @@ impl CatchupSenders {
             !is_over(served)
         });
         cx.shards.shared().catch_ups.set(cx.shard.index, self.senders.len());
+    }
+
+    /// Panics if a replica has two senders, whose messages it would get out of order.
+    pub(super) fn check_invariants(&self) {
+        let served: BTreeSet<_> = self.senders.values().map(|it| (it.group, it.peer)).collect();
+        assert_eq!(served.len(), self.senders.len(), "the senders of one replica");
     }
 
     /// When the first pause ends.

@@ -20,7 +20,7 @@ use crate::shard::successors;
 use bytes::Bytes;
 use jetstream::consumer::{ConsumerOp, OpenPull};
 use jetstream::shard::{
-    ConsumerEntry, ConsumerId, DecodedState, GroupId, JobId, Level, StreamEntry,
+    ConsumerEntry, ConsumerId, DecodedState, GroupId, JobId, Level, Shard, StreamEntry,
 };
 use jetstream::store::error::StoreError;
 use jetstream::stream::Stream;
@@ -167,6 +167,13 @@ impl ConsumerReplica {
             cx.work.wakeups.extend(vec![(self.id, Suspicion::Orphaned)]);
         }
         self.used_at = Some(cx.time);
+    }
+
+    /// Panics if a replica delivers without leading. Two servers would then hand out the same jobs.
+    pub(super) fn check_invariants(&self, engine: &Shard) {
+        let has_consumer = engine.consumer(self.consumer).is_some();
+        assert!(has_consumer, "{} has no consumer", self.label);
+        assert!(self.leads() || !self.delivers, "{} delivers as a follower", self.label);
     }
 
     /// Whether the next record can be applied.

@@ -583,11 +583,12 @@ impl Replicas {
             assert_eq!(self.groups_of.get(&asset), Some(group), "the group of a replica");
         }
         assert_eq!(self.groups_of.len(), self.streams.len() + self.consumers.len(), "replicas");
-        for (group, replica) in &self.streams {
-            assert!(engine.stream(replica.stream()).is_some(), "{} has no stream", replica.label());
-            let is_resumed = replica.is_at_rest() || work.stalled.contains(group);
-            assert!(is_resumed, "{} is never resumed", replica.label());
+        for replica in self.streams.values() {
+            let stream = engine.stream(replica.stream()).expect("a replica has its stream");
+            replica.check_invariants(stream, work);
         }
+        self.consumers.values().for_each(|replica| replica.check_invariants(engine));
+        self.senders.check_invariants();
     }
 }
 

@@ -140,8 +140,8 @@ mod tests {
                 let id = cx.engine.hosted("A", name).filter(|id| cx.engine.can_apply(*id));
                 if let Some(stream) = id.and_then(|id| cx.engine.replica(id)) {
                     all += stream.last_sequence().get();
-                    unsynced +=
-                        stream.last_sequence().get() - stream.store().durable_sequence().get();
+                    unsynced += stream.last_sequence().get()
+                        - stream.store().with(|it| it.durable_sequence()).get();
                 }
             });
         }

@@ -217,7 +217,7 @@ pub(crate) fn group_of(subject: &str) -> Option<GroupId> {
 
 impl StreamReplica {
     /// Whether the replica has yet to find out why its store lacks some messages.
-    pub(crate) fn has_absences(&self) -> bool {
+    pub(super) fn has_absences(&self) -> bool {
         self.progress.absences.is_some()
     }
 
@@ -273,7 +273,7 @@ impl StreamReplica {
 
     /// Compares the store with the snapshot that waits. Returns whether that is still under way.
     pub(super) fn compare_with_snapshot(&mut self, cx: &mut ClusterContext<'_>) -> bool {
-        let Some(snapshot) = &self.progress.snapshot else { return false };
+        let Some(snapshot) = self.phase.snapshot() else { return false };
         let Some(stream) = cx.engine.stream(self.stream) else { return false };
         let last = stream.last_sequence();
         // Only entries that all logs have lost can have removed what that state has.
@@ -395,7 +395,7 @@ impl StreamReplica {
         self.recover_from_loss(cx);
         // A repair has made the leader step down.
         let leads = cx.groups.raft(self.id).is_some_and(|raft| raft.state() == State::Leader);
-        if let Some(term) = self.leads
+        if let Some(term) = self.term()
             && leads
             && cx.engine.stream(self.stream).is_some_and(|it| !it.leads())
         {
@@ -520,14 +520,12 @@ impl StreamReplica {
         cx: &mut ClusterContext<'_>,
     ) {
         let applied = cx.groups.raft(self.id).map_or(0, |raft| raft.progress().1.0);
-        let is_stuck = self.failure.is_some() || self.is_catching_up();
+        let is_stuck = self.failure().is_some() || self.is_catching_up();
         let can_tell = applied >= request.min_applied && cx.engine.can_apply(self.stream);
+        let may_vouch = self.may_vouch(cx);
         let Some(stream) = cx.engine.replica(self.stream) else { return };
-        let is_complete = !is_stuck
-            && !self.has_absences()
-            && !self.loss.is_open()
-            && stream.lost().is_none()
-            && stream.last_sequence() >= StreamSequence::new(request.last_seq);
+        let is_complete =
+            may_vouch && stream.last_sequence() >= StreamSequence::new(request.last_seq);
 
         // A follower waits for its leader, whereas a leader may be what its followers wait for.
         let reply = if can_tell && (is_complete || !self.leads()) {

@@ -9,6 +9,7 @@
 use super::StreamReplica;
 use super::absences::Absences;
 use super::catchup::CatchUp;
+use super::state::{Fault, Installation, Lead, Phase};
 use crate::entries::stream::{ClientRequest, Delete, Marker, Purge, StreamOp};
 use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
@@ -22,7 +23,7 @@ use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::shard::{GroupId, Level, Shard, ShardEvent, StreamEntry, StreamId};
 use jetstream::store;
 use jetstream::store::deletes::ReplicatedState;
-use jetstream::store::error::{StoreError, StoreResult};
+use jetstream::store::error::StoreError;
 use jetstream::store::limits::Limits;
 use jetstream::stream::{NotApplied, ReplicatedMessage, Stream};
 use jetstream::types::StreamSequence;
@@ -40,8 +41,6 @@ const MAX_REFILLED_BYTES: usize = 256 << 10;
 /// A stream replica's progress in applying its log.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// The group's log is open.
-    pub is_open: bool,
     /// The log's last entry when it was opened. Publishers of entries up to it are already
     /// answered, or have given up.
     pub replayed_through: Index,
@@ -53,17 +52,12 @@ pub(super) struct Progress {
     /// The last entry that was committed while this server led. It answers those even after it has
     /// stepped down.
     pub led_through: Index,
-    /// A snapshot that the store must install before anything else.
-    pub snapshot: Option<ReplicatedState>,
     /// The messages of the last snapshot that the store lacks for a reason that is not known yet.
     pub absences: Option<Absences>,
     /// A record that is not fully applied, and its next entry.
     pub unfinished: Option<(Arc<Record>, usize)>,
     /// The job whose event the next entry waits for.
     pub job: Option<StoreJob>,
-    /// The outcome of the job for `snapshot`, until the replica resumes.
-    followed: Option<StoreResult<()>>,
-    pub catch_up: Option<CatchUp>,
     /// The end of the last catch-up. No log here has the messages up to it, so only a sync of the
     /// store keeps them.
     pub fetched: StreamSequence,
@@ -74,11 +68,6 @@ pub(super) struct Progress {
     pub total_bytes: u64,
     /// The store is being synced so that the log can go. Nothing is applied until that is over.
     pub is_frozen: bool,
-    /// The failure ends when the store takes messages again.
-    pub retries: bool,
-    /// The failure that the last check has lifted. The replica has recovered only if the next check
-    /// finds none.
-    pub retried: Option<String>,
     /// When the replica was last seen up to date with a leader. For an idle one, up to a second in
     /// the future.
     pub current_at: Option<Time>,
@@ -87,10 +76,6 @@ pub(super) struct Progress {
     /// When `current_at` was last set after a replay, a catch-up or a repair.
     pub whole_since: Time,
     pub digest: ReplicaDigest,
-    /// When this server last began to lead.
-    pub elected_at: Time,
-    /// The new leader serves no publisher until it has skipped what its consumers have passed.
-    pub must_skip: bool,
     /// When the meta leader was last known to have no newer configuration.
     pub confirmed_at: Option<Time>,
     /// The configuration has changed: under a Go leader, a snapshot is due.
@@ -102,18 +87,13 @@ impl Progress {
     fn is_refilled_by(&self, record: &Record) -> bool {
         self.current_at.is_none() && record.entry.position().index > self.replayed_through
     }
-
-    /// Whether all entries that the group has handed over are applied.
-    pub(super) fn is_idle(&self) -> bool {
-        self.snapshot.is_none() && self.unfinished.is_none() && self.catch_up.is_none()
-    }
 }
 
 /// What a job does to a replica's store.
 pub(super) enum StoreJob {
     /// A purge or a deletion, with its request.
     Removal(StreamCall, ClientRequest),
-    /// It follows [`Progress::snapshot`].
+    /// It follows the snapshot that is being installed.
     Snapshot,
     /// It repairs, or follows a snapshot that a newer one has replaced.
     Other,
@@ -157,8 +137,8 @@ fn can_fetch_ids(
 impl StreamReplica {
     /// Whether the next record can be applied.
     pub(in crate::shard::replica) fn can_apply(&self, engine: &Shard) -> bool {
-        self.failure.is_none()
-            && self.progress.is_idle()
+        self.failure().is_none()
+            && self.is_idle()
             && !self.progress.is_frozen
             && engine.can_apply(self.stream)
     }
@@ -174,8 +154,9 @@ impl StreamReplica {
         match ReplicatedState::decode(snapshot) {
             Ok(state) => {
                 self.expect_messages(&state, is_entry, cx);
-                self.progress.snapshot = Some(state);
-                self.progress.followed = None;
+                self.phase.enter(Phase::Installing(
+                    Installation { snapshot: state, followed: None }.into(),
+                ));
                 if let Some(job @ StoreJob::Snapshot) = &mut self.progress.job {
                     *job = StoreJob::Other;
                 }
@@ -188,15 +169,17 @@ impl StreamReplica {
 
     /// Stops applying entries to a replica: the next ones may build on what is missing.
     pub(super) fn fail(&mut self, error: String, cx: &mut ClusterContext<'_>) {
-        if self.failure.is_none() {
-            if self.progress.retried.take().is_none_or(|known| known != error) {
+        let error = match std::mem::take(&mut self.fault) {
+            Fault::Stopped { error: first, .. } => first,
+            Fault::Retrying { error: known } if known == error => error,
+            Fault::None | Fault::Retrying { .. } => {
                 let text =
                     format!("JetStream stream {} critical write error: {error}", self.label());
                 cx.out.log(Level::Error, &text);
+                error
             }
-            self.failure = Some(error);
-        }
-        self.progress.retries = false;
+        };
+        self.fault = Fault::Stopped { error, is_transient: false };
         cx.step_down(self.id, None);
         self.update_status(cx);
     }
@@ -205,7 +188,9 @@ impl StreamReplica {
     /// space is free.
     pub(super) fn store_failed(&mut self, error: &StoreError, cx: &mut ClusterContext<'_>) {
         self.fail(error.to_string(), cx);
-        self.progress.retries = error.is_passing();
+        if let Fault::Stopped { is_transient, .. } = &mut self.fault {
+            *is_transient = error.is_passing();
+        }
         if error.needs_restart() {
             cx.groups.set_broken(self.id);
         }
@@ -213,21 +198,19 @@ impl StreamReplica {
 
     /// Whether [`StreamReplica::resume`] would get further.
     pub(in crate::shard::replica) fn can_resume(&self, engine: &Shard) -> bool {
-        self.failure.is_none()
+        self.failure().is_none()
             && self.progress.job.is_none()
             && !self.progress.is_frozen
-            && self.progress.catch_up.as_ref().is_none_or(CatchUp::has_work)
+            && self.phase.catch_up().is_none_or(CatchUp::has_work)
             && engine.can_apply(self.stream)
     }
 
     /// Goes on with what has stalled the replica.
     pub(in crate::shard::replica) fn resume(&mut self, cx: &mut ClusterContext<'_>) {
         self.resume_step(cx);
-        if self.progress.is_idle() {
+        if self.is_idle() {
             cx.groups.applied(self.id, cx.time, cx.out);
-            if self.progress.must_skip
-                && let Some(term) = self.leads
-            {
+            if let Some(Lead { term, must_skip: true, .. }) = self.lead {
                 self.start_leading(term, cx);
             }
             self.resolve_absences(cx);
@@ -244,38 +227,45 @@ impl StreamReplica {
             return;
         }
 
-        let stream = self.stream;
-        let progress = &mut self.progress;
-        if let Some(mut state) = progress.snapshot.take() {
-            if can_fetch_ids(self.id, stream, state.last, cx) {
-                // They come with a catch-up, so an empty stream must leave a sequence to fetch.
-                state.first = state.first.min(state.last);
-            }
-            let followed = progress.followed.take().map(Poll::Ready);
-            let followed = followed
-                .or_else(|| cx.with_stream(stream, |it, cx| it.follow_snapshot(&state, cx)));
-            let Poll::Ready(followed) = followed.unwrap_or(Poll::Ready(Err(StoreError::Closed)))
-            else {
-                progress.snapshot = Some(state);
-                progress.job = Some(StoreJob::Snapshot);
-                return;
-            };
-
-            let Some(replica) = cx.engine.replica(stream) else { return };
-            let lacks_messages = replica.last_sequence() < state.last;
-            cx.with_stream(stream, StreamEntry::end_applying);
-            match followed {
-                Ok(()) if lacks_messages => self.start_catch_up(state.last, cx),
-                Ok(()) => {}
-                Err(error) => {
-                    progress.snapshot = Some(state);
-                    self.store_failed(&error, cx);
+        match self.phase {
+            Phase::Opening => {}
+            Phase::Installing(_) => self.install(cx),
+            Phase::Fetching(_) => self.store_caught_up(cx),
+            Phase::Applying => {
+                if let Some((record, from)) = self.progress.unfinished.take() {
+                    self.apply(&record, from, cx);
                 }
             }
-        } else if progress.catch_up.is_some() {
-            self.store_caught_up(cx);
-        } else if let Some((record, from)) = progress.unfinished.take() {
-            self.apply(&record, from, cx);
+        }
+    }
+
+    /// Has the store follow the snapshot, and then starts to fetch the messages that the store lacks.
+    fn install(&mut self, cx: &mut ClusterContext<'_>) {
+        let Phase::Installing(installation) = &mut self.phase else { return };
+        let Installation { snapshot, followed } = &mut **installation;
+        let stream = self.stream;
+        if can_fetch_ids(self.id, stream, snapshot.last, cx) {
+            // They come with a catch-up, so an empty stream must leave a sequence to fetch.
+            snapshot.first = snapshot.first.min(snapshot.last);
+        }
+
+        let followed = followed.take().map(Poll::Ready);
+        let followed =
+            followed.or_else(|| cx.with_stream(stream, |it, cx| it.follow_snapshot(snapshot, cx)));
+        let Poll::Ready(followed) = followed.unwrap_or(Poll::Ready(Err(StoreError::Closed))) else {
+            self.progress.job = Some(StoreJob::Snapshot);
+            return;
+        };
+
+        let last = snapshot.last;
+        let lacks_messages = cx.engine.stream(stream).is_some_and(|it| it.last_sequence() < last);
+        cx.with_stream(stream, StreamEntry::end_applying);
+        if let Err(error) = followed {
+            return self.store_failed(&error, cx);
+        }
+        self.phase.enter(Phase::Applying);
+        if lacks_messages {
+            self.start_catch_up(last, cx);
         }
     }
 
@@ -287,10 +277,11 @@ impl StreamReplica {
         from: usize,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
+        assert!(self.is_idle(), "an entry must not overtake earlier work of {}", self.label());
         let stream = self.stream;
         let entries = record.entry.entries.get(from..).unwrap_or_default();
         let role = match cx.groups.raft(self.id).map(|raft| raft.state()) {
-            _ if self.leads.is_some() => Role::Leader,
+            _ if self.leads() => Role::Leader,
             Some(State::Leader)
                 if record.entry.position().index > self.progress.replayed_through =>
             {
@@ -398,7 +389,10 @@ impl StreamReplica {
             Ok(StreamOp::Batched(batch_position, message)) => {
                 replica.apply_batched(&batch_position, &message, replies(&message), now)
             }
-            Ok(StreamOp::LossNotice) => replica.cut_tail(now).map(|()| self.loss.open(cx.time)),
+            Ok(StreamOp::LossNotice) => replica.cut_tail(now).map(|()| {
+                self.loss.open(cx.time);
+                self.update_status(cx);
+            }),
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
             Ok(StreamOp::Delete(delete)) => {
                 let sequence = StreamSequence::new(delete.sequence);
@@ -453,7 +447,9 @@ impl StreamReplica {
 
     fn not_applied(&mut self, why: NotApplied, cx: &mut ClusterContext<'_>) -> EntryOutcome {
         match why {
-            NotApplied::Missing(last) => self.start_catch_up(last, cx),
+            NotApplied::Missing(last) if self.phase.is_applying() => self.start_catch_up(last, cx),
+            // A snapshot or a repair has begun during the entry's job, and comes first.
+            NotApplied::Missing(_) => {}
             NotApplied::Failed(error) => self.store_failed(&error, cx),
             NotApplied::Limits(limits) => self.enforce_limits(limits, cx),
             NotApplied::Busy => {}
@@ -495,7 +491,7 @@ impl StreamReplica {
                 // Replay, catch-up and repair leave out messages that later entries remove.
                 let settled_at = self.progress.whole_since + 2 * cx.settings.raft.heartbeat;
                 let is_settled = replica.replica_status().is_current && settled_at <= cx.time;
-                if !(is_settled || self.leads.is_some()) || !replica.matches_log() {
+                if !(is_settled || self.leads()) || !replica.matches_log() {
                     return EntryOutcome::Done;
                 }
 
@@ -552,7 +548,9 @@ impl StreamReplica {
                 self.not_applied(why, cx);
             }
             (Some(StoreJob::Snapshot), ShardEvent::Followed(_, followed)) => {
-                self.progress.followed = Some(followed)
+                if let Phase::Installing(installation) = &mut self.phase {
+                    installation.followed = Some(followed);
+                }
             }
             (_, ShardEvent::Repaired(_, restored)) => self.end_repair_job(restored, cx),
             _ => {}

@@ -18,6 +18,7 @@
 use super::StreamReplica;
 use super::apply::{StoreJob, awaits_blocks};
 use super::repair::{self, Repair, Unfetched};
+use super::state::Phase;
 use super::unserved::Unserved;
 use crate::entries::stream::StreamOp;
 use crate::raft::Time;
@@ -119,6 +120,11 @@ impl CatchUp {
         self.has_messages() || self.is_alone
     }
 
+    /// Whether a request is open, so that messages may arrive.
+    pub(super) fn has_request(&self) -> bool {
+        !self.inbox.is_empty()
+    }
+
     pub(super) fn is_repair(&self) -> bool {
         self.repair.is_some()
     }
@@ -198,9 +204,10 @@ impl StreamReplica {
     ) {
         // The only member has no successor, and new peers need its log before they can reply.
         let keeps_lead = repair.is_some() && cx.groups.peers(self.id) == [cx.own];
-        self.progress.catch_up =
-            Some(CatchUp { last, repair, due: cx.time, reported: cx.time, ..CatchUp::default() });
-        if self.leads.is_some() && !keeps_lead {
+        let catch_up =
+            CatchUp { last, repair, due: cx.time, reported: cx.time, ..CatchUp::default() };
+        self.phase.enter(Phase::Fetching(catch_up.into()));
+        if self.leads() && !keeps_lead {
             cx.step_down(self.id, None);
         }
         cx.work.stalled.insert(self.id);
@@ -209,7 +216,7 @@ impl StreamReplica {
     }
 
     fn report_catch_up(&self, cx: &mut ClusterContext<'_>) {
-        let Some(catch_up) = self.progress.catch_up.as_ref().filter(|c| c.repair.is_none()) else {
+        let Some(catch_up) = self.phase.catch_up().filter(|c| c.repair.is_none()) else {
             return;
         };
         let stored = cx.engine.stream(self.stream).map(Stream::last_sequence).unwrap_or_default();
@@ -221,7 +228,7 @@ impl StreamReplica {
     /// Whether readers that no other replica can serve wait for the catch-up: those of lost
     /// messages, or a consumer that is only on this server.
     fn is_catch_up_urgent(&self, cx: &ClusterContext<'_>) -> bool {
-        let Some(catch_up) = &self.progress.catch_up else { return false };
+        let Some(catch_up) = self.phase.catch_up() else { return false };
         let assigned = cx.meta.assignments().stream(&self.account, &self.name);
         let mut consumers = assigned.into_iter().flat_map(|stream| stream.consumers.values());
         catch_up.repair.is_some() || consumers.any(|it| it.group.peers == [cx.own])
@@ -242,14 +249,15 @@ impl StreamReplica {
         let is_served = self.is_served(cx);
         let others = self.repair_peers(cx);
         let is_alone = others.as_ref().is_some_and(Vec::is_empty);
-        let Some(catch_up) = &mut self.progress.catch_up else { return };
+        let has_stopped = self.failure().is_some();
+        let Some(catch_up) = self.phase.catch_up_mut() else { return };
         catch_up.is_urgent = is_urgent;
         catch_up.is_alone = is_alone;
         let Some((stream, raft)) = cx.engine.stream(self.stream).zip(cx.groups.raft(self.id))
         else {
             return;
         };
-        if is_alone || self.failure.is_some() || cx.work.inboxes.len() >= MAX_REQUESTED {
+        if is_alone || has_stopped || cx.work.inboxes.len() >= MAX_REQUESTED {
             return;
         }
 
@@ -290,7 +298,7 @@ impl StreamReplica {
             let next = repair::next_peer(&peers, repair.peer);
             let leader = self.leader.filter(|leader| *leader != cx.own && repair.peer.is_none());
             repair.ask(leader.or(next));
-            if repair.peer.is_none() && self.leads.is_some() {
+            if repair.peer.is_none() && self.lead.is_some() {
                 return;
             }
             if let Some(peer) = repair.peer
@@ -327,9 +335,7 @@ impl StreamReplica {
     /// Keeps a message of the catch-up until it can be stored, unless too many wait.
     pub(crate) fn catch_up_received(&mut self, message: &Incoming, cx: &ClusterContext<'_>) {
         let now = cx.time;
-        if let Some(catch_up) =
-            self.progress.catch_up.as_mut().filter(|it| it.bytes < MAX_KEPT_BYTES)
-        {
+        if let Some(catch_up) = self.phase.catch_up_mut().filter(|it| it.bytes < MAX_KEPT_BYTES) {
             catch_up.due = now + STALLED_AFTER;
             if !message.reply.is_empty() {
                 cx.groups.windows().record_received(now);
@@ -349,7 +355,7 @@ impl StreamReplica {
 
     /// Ends the current request of a catch-up; the next one follows soon.
     pub(super) fn close_inbox(&mut self, cx: &mut ClusterContext<'_>) {
-        let Some(catch_up) = &mut self.progress.catch_up else { return };
+        let Some(catch_up) = self.phase.catch_up_mut() else { return };
         catch_up.messages = VecDeque::new();
         catch_up.bytes = 0;
         catch_up.has_positions = false;
@@ -363,8 +369,10 @@ impl StreamReplica {
 
     /// Ends the catch-up of a replica, if it has one.
     pub(super) fn end_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
-        self.close_inbox(cx);
-        self.progress.catch_up = None;
+        if self.is_catching_up() {
+            self.close_inbox(cx);
+            self.phase.enter(Phase::Applying);
+        }
     }
 
     /// Stores a bounded batch of the messages that a replica has received.
@@ -378,7 +386,7 @@ impl StreamReplica {
     /// Reserves the write budget for the next job of a repair, which rewrites and syncs one block at
     /// a time. Returns `false` if the repair must wait.
     fn reserve_for_repair(&self, cx: &mut ClusterContext<'_>) -> bool {
-        let catch_up = self.progress.catch_up.as_ref();
+        let catch_up = self.phase.catch_up();
         let Some(catch_up) = catch_up.filter(|it| it.repair.is_some() && !it.has_job) else {
             return true;
         };
@@ -391,7 +399,7 @@ impl StreamReplica {
     fn store_batch(&mut self, cx: &mut ClusterContext<'_>) {
         // After a start the assignment may be old, and leave out a peer that has the messages.
         let others = self.repair_peers(cx).filter(|_| !cx.meta.assignments().is_recovering());
-        let Some(catch_up) = &mut self.progress.catch_up else { return };
+        let Some(catch_up) = self.phase.catch_up_mut() else { return };
         catch_up.is_alone = false;
         let system = &cx.settings.system_account;
         let mut left = match catch_up.repair {
@@ -553,7 +561,7 @@ impl StreamReplica {
         restored: StoreResult<u64>,
         cx: &mut ClusterContext<'_>,
     ) {
-        let Some(catch_up) = &mut self.progress.catch_up else { return };
+        let Some(catch_up) = self.phase.catch_up_mut() else { return };
         match restored {
             Ok(restored) => {
                 if let Some(repair) = &mut catch_up.repair {
@@ -572,7 +580,7 @@ impl StreamReplica {
     pub(in crate::shard::replica) fn check_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
         let returns_to_leader = self.check_unserved(cx);
         let is_urgent = self.is_catch_up_urgent(cx);
-        let Some(catch_up) = &mut self.progress.catch_up else { return };
+        let Some(catch_up) = self.phase.catch_up_mut() else { return };
         // A Go leader keeps to no rate.
         let changes_pace = (returns_to_leader || is_urgent != catch_up.is_urgent)
             && !catch_up.has_job

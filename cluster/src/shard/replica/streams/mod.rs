@@ -4,10 +4,10 @@
 //! replica applies the committed entries. Once entries are durable in the stream's own files, a
 //! snapshot replaces them in the log.
 //!
-//! Invariant: a replica reaches no other one. It reports itself consistent only while it has
-//! replayed its log and lacks no message. How it applies entries is in [`apply`], how it knows
-//! what it lacks in [`absences`], and how it fetches messages in [`catchup`], [`unserved`] and
-//! [`repair`].
+//! What a replica may do is in [`state`], how it applies entries in [`apply`], how it knows what it
+//! lacks in [`absences`], and how it fetches messages in [`catchup`], [`unserved`] and [`repair`].
+//!
+//! Invariant: a replica reaches no other one.
 
 pub(super) mod absences;
 mod apply;
@@ -16,6 +16,7 @@ mod power_loss;
 pub(super) mod read_failure;
 pub(crate) mod repair;
 mod runs;
+mod state;
 mod unserved;
 
 use super::compaction::{PendingSnapshot, crowds_disk};
@@ -25,7 +26,7 @@ use super::{checks, standby};
 use crate::entries::stream::{StreamOp, encode_all};
 use crate::meta::assignment::StreamAssignment;
 use crate::raft::types::{Entry, EntryKind, Index, PeerId, Term};
-use crate::raft::{Raft, State, Time};
+use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use crate::shard::assets::emptied;
 use crate::shard::groups::GroupEvent;
@@ -40,11 +41,9 @@ use jetstream::stream::{Change, QueueReaders, ReplicaStatus, Stream};
 use jetstream::types::StreamState;
 use power_loss::LossRecovery;
 use read_failure::ReadFailure;
+pub(crate) use state::Condition;
+use state::{Fault, Lead, Phase, Readers};
 use std::collections::BTreeMap;
-
-/// How long a replica still counts as current: a busy follower is often an entry behind, and a
-/// change of leader takes a moment.
-const CURRENT_FOR: Time = Time::from_millis(750);
 
 /// How long a new follower leaves direct gets to its leader, as one on a Go server does. Programs
 /// create a bucket, write a key and read it at once, before followers know of the commit.
@@ -68,11 +67,12 @@ pub(crate) struct StreamReplica {
     group: String,
     /// The subject on which replicas ask the leader for a catch-up.
     sync: String,
-    leads: Option<Term>,
+    phase: Phase,
+    fault: Fault,
+    /// Set while this server leads.
+    lead: Option<Lead>,
     leader: Option<PeerId>,
     progress: Progress,
-    /// The error that stopped this replica from applying entries.
-    failure: Option<String>,
     snapshot: PendingSnapshot,
     loss: LossRecovery,
     read_failure: Option<ReadFailure>,
@@ -117,7 +117,12 @@ impl StreamReplica {
 
     /// Whether this server leads, and has applied its whole log.
     pub(crate) fn leads(&self) -> bool {
-        self.leads.is_some()
+        self.lead.is_some()
+    }
+
+    /// The term in which this server leads.
+    fn term(&self) -> Option<Term> {
+        self.lead.map(|lead| lead.term)
     }
 
     /// The stream's id in the engine.
@@ -140,12 +145,7 @@ impl StreamReplica {
 
     /// Whether the replica fetches messages from a peer.
     pub(crate) fn is_catching_up(&self) -> bool {
-        self.progress.catch_up.is_some()
-    }
-
-    /// Whether the replica has yet to install a snapshot.
-    pub(crate) fn awaits_snapshot(&self) -> bool {
-        self.progress.snapshot.is_some()
+        self.phase.catch_up().is_some()
     }
 
     /// When the replica was last seen up to date with a leader.
@@ -153,15 +153,10 @@ impl StreamReplica {
         self.progress.current_at
     }
 
-    /// Whether the replica has nothing left to resume, or has failed.
-    pub(super) fn is_at_rest(&self) -> bool {
-        self.progress.is_idle() || self.failure.is_some()
-    }
-
     /// Whether the replica serves a catch-up on `subject`, or a repair of `group`.
     pub(super) fn serves(&self, subject: &str, group: &str) -> bool {
         if subject.starts_with(repair::PREFIX) {
-            self.group == group && self.progress.is_open && self.progress.snapshot.is_none()
+            self.group == group && matches!(self.phase, Phase::Applying | Phase::Fetching(_))
         } else {
             self.sync == subject && self.leads()
         }
@@ -172,8 +167,7 @@ impl StreamReplica {
     /// from `since` at the earliest.
     pub(super) fn is_behind(&self, since: Time, limit: Time, cx: &ClusterContext<'_>) -> bool {
         let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
-        self.failure.is_some()
-            || self.progress.retried.is_some()
+        self.fault != Fault::None
             || (cx.groups.has_failed_log(self.id) && cx.groups.raft(self.id).is_none())
             || self.cannot_read()
             || (self.is_catching_up() && has_leader)
@@ -213,7 +207,8 @@ impl StreamReplica {
 
     /// The error that stopped the replica from applying entries.
     pub(crate) fn failure(&self) -> Option<&str> {
-        self.failure.as_deref()
+        let Fault::Stopped { error, .. } = &self.fault else { return None };
+        Some(error)
     }
 
     /// Records that the stream's configuration has changed.
@@ -237,7 +232,10 @@ impl StreamReplica {
         let stream = self.stream;
         match event {
             GroupEvent::Opened(snapshot) => {
-                self.progress.is_open = true;
+                // A log that has failed is opened again.
+                if matches!(self.phase, Phase::Opening) {
+                    self.phase.enter(Phase::Applying);
+                }
                 self.progress.replayed_through =
                     cx.groups.raft(self.id).map(|raft| raft.last().index).unwrap_or_default();
                 self.prepare_for_loss(cx);
@@ -252,16 +250,15 @@ impl StreamReplica {
                 self.restore(&snapshot.data, cx);
             }
             GroupEvent::Leads(term) => {
-                self.leads = Some(term);
+                let has_new_log = |raft: &Raft| raft.is_of_current_term(Index(1));
+                let must_skip =
+                    self.lost_source.is_some() && cx.groups.raft(self.id).is_some_and(has_new_log);
+                self.lead = Some(Lead { term, since: cx.time, must_skip });
                 cx.work.standbys.resume(stream);
                 self.leader = Some(cx.own);
-                self.progress.elected_at = cx.time;
                 // Somebody must answer direct gets if it steps down at once.
                 self.new_until = Time::ZERO;
                 self.report_if_emptied(cx);
-                let has_new_log = |raft: &Raft| raft.is_of_current_term(Index(1));
-                self.progress.must_skip =
-                    self.lost_source.is_some() && cx.groups.raft(self.id).is_some_and(has_new_log);
                 self.start_leading(term, cx);
                 cx.out.subscribe(system, self.id.client(), &self.sync, None, Target::Cluster);
                 let text = format!("JetStream cluster new stream leader for {}", self.label());
@@ -270,7 +267,7 @@ impl StreamReplica {
             GroupEvent::Follows => {
                 cx.work.stream_drains.forget(self.id);
                 standby::pass_on(stream, cx);
-                if self.leads.take().is_some()
+                if self.lead.take().is_some()
                     && let Some(raft) = cx.groups.raft(self.id)
                 {
                     self.progress.led_through = raft.progress().0;
@@ -343,13 +340,13 @@ impl StreamReplica {
     /// stream was unreplicated, or restored), a snapshot in the log tells the followers to fetch
     /// them.
     fn start_leading(&mut self, term: Term, cx: &mut ClusterContext<'_>) {
-        if self.progress.must_skip {
+        if let Some(lead) = self.lead.as_mut().filter(|lead| lead.must_skip) {
             if !cx.engine.can_apply(self.stream) {
                 // `resume` comes back here when the store is free.
                 cx.work.stalled.insert(self.id);
                 return;
             }
-            self.progress.must_skip = false;
+            lead.must_skip = false;
             self.skip_consumed(cx);
         }
         if self.loss.is_open() {
@@ -370,7 +367,7 @@ impl StreamReplica {
 
     /// Proposes a snapshot of the store as an entry.
     fn propose_state(&self, term: Term, cx: &mut ClusterContext<'_>) {
-        debug_assert!(!self.has_absences(), "the state would remove messages from the followers");
+        assert!(!self.has_absences(), "the state would remove messages from the followers");
         let with_sources = cx.engine.settings().snapshot_sources;
         let replica = cx.engine.replica(self.stream);
         if let Some(Ok(state)) = replica.map(|replica| replica.committed_state(with_sources)) {
@@ -388,23 +385,28 @@ impl StreamReplica {
         let Some(stream) = cx.engine.stream(self.stream) else { return false };
         // A snapshot replaces the message that did not fit, and may remove others.
         let error =
-            if self.progress.snapshot.is_some() { stream.write_error() } else { stream.trouble() };
-        if self.progress.retries && error.is_none() {
-            self.progress.retried = self.failure.take();
-            self.progress.retries = false;
-        } else if let Some(error) = stream.write_error().filter(|_| self.failure.is_none()) {
-            // A write or a sync in the background has failed.
-            self.store_failed(&error.clone(), cx);
-            return false;
-        } else if self.progress.retried.take().is_some() {
-            let text = format!("JetStream stream {} applies its log again", self.label());
-            cx.out.log(Level::Info, &text);
+            if self.phase.snapshot().is_some() { stream.write_error() } else { stream.trouble() };
+        match (&mut self.fault, stream.write_error()) {
+            (Fault::Stopped { error: known, is_transient: true }, _) if error.is_none() => {
+                self.fault = Fault::Retrying { error: std::mem::take(known) };
+            }
+            (Fault::Stopped { .. }, _) | (Fault::None, None) => {}
+            (_, Some(error)) => {
+                // A write or a sync in the background has failed.
+                self.store_failed(&error.clone(), cx);
+                return false;
+            }
+            (Fault::Retrying { .. }, None) => {
+                self.fault = Fault::None;
+                let text = format!("JetStream stream {} applies its log again", self.label());
+                cx.out.log(Level::Info, &text);
+            }
         }
 
         if stream.has_review() {
             cx.work.reviewing.insert(self.id);
         }
-        if (self.failure.is_some() || self.progress.catch_up.is_some())
+        if (self.failure().is_some() || self.is_catching_up())
             && let Some(successor) = successors::ready(self.id, self.stream.into(), false, true, cx)
         {
             cx.step_down(self.id, Some(successor));
@@ -420,16 +422,16 @@ impl StreamReplica {
             && self.is_up_to_date(cx)
             && !self.loss.is_pending()
             && self.read_failure.is_none()
-            && self.progress.retried.is_none()
+            && self.fault == Fault::None
     }
 
     /// Brings the limits in force in line with the configuration, where no client's update does.
     pub(super) fn follow_limits(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         let Some(stream) = cx.engine.stream(self.stream) else { return };
-        if self.leads.is_some() {
+        if let Some(lead) = self.lead {
             // A new leader may have missed an update that the log has, and must not undo it. Within
             // three heartbeats it either gets the update or notices that it is behind.
-            let is_settled = self.progress.elected_at + 3 * cx.settings.raft.heartbeat <= cx.time;
+            let is_settled = lead.since + 3 * cx.settings.raft.heartbeat <= cx.time;
             if is_settled
                 && checks::trusts_assignments(is_settling, cx)
                 && !cx.changes.is_blocked(&self.account, &self.name)
@@ -468,50 +470,15 @@ impl StreamReplica {
     /// Tells a stream replica whether it is consistent, is current, and knows all its consumers,
     /// and its group whether it could lead.
     pub(super) fn update_status(&mut self, cx: &mut ClusterContext<'_>) {
-        let has_failed = self.failure.is_some() || self.progress.retried.is_some();
-        cx.groups.set_unfit(self.id, has_failed || self.is_catching_up());
-
-        let is_up_to_date = self.is_up_to_date(cx);
+        cx.groups.set_unfit(self.id, !self.may_lead());
         let Some(stream) = cx.engine.stream(self.stream) else { return };
-
-        let progress = &mut self.progress;
-        if !progress.is_replayed && progress.is_open && progress.is_idle() {
-            progress.is_replayed = cx.groups.raft(self.id).is_some_and(|raft| {
-                let applied = raft.progress().1;
-                // The end of the log may never be committed. But a new leader knows what is
-                // committed only once an entry of its own term is.
-                (applied >= progress.replayed_through && !stream.is_ahead_of_log())
-                    || (is_up_to_date && (self.leads.is_some() || raft.is_of_current_term(applied)))
-            });
-        }
-
-        let has_applied = |raft: &Raft| raft.progress().1 >= progress.fetched_at;
-        let is_whole = progress.is_replayed
-            && (self.leads.is_some() || cx.groups.raft(self.id).is_none_or(has_applied))
-            && !self.loss.is_open()
-            && progress.snapshot.is_none()
-            && progress.absences.is_none()
-            && progress.catch_up.is_none()
-            && stream.lost().is_none();
-
-        if !is_whole || self.failure.is_some() {
-            progress.current_at = None;
+        let readers = self.review_readers(stream, cx);
+        if self.progress.current_at.is_none() {
             cx.work.checks.watch(self.id);
-        } else if is_up_to_date {
-            if progress.current_at.is_none() {
-                progress.whole_since = cx.time;
-            }
-            progress.current_at = progress.current_at.max(Some(cx.time));
         }
 
-        progress.is_isolated = cx.groups.is_isolated_leader(self.id, cx.time)
-            || (progress.is_isolated && !is_up_to_date);
-        let is_current = progress.current_at.is_some_and(|at| cx.time < at + CURRENT_FOR)
-            && !progress.is_isolated;
-        // After a power loss, the part of the store that replay has not compared yet may have
-        // holes.
-        let is_consistent =
-            is_whole && (progress.current_at.is_some() || !stream.is_ahead_of_log());
+        let is_consistent = readers >= Readers::Consumers;
+        let is_current = readers == Readers::Everybody;
         let knows_consumers = stream.removes_acknowledged() && cx.work.trusts_assignments && {
             let assigned = cx.meta.assignments().stream(&self.account, &self.name);
             let hosted = cx.engine.entry(self.stream).map_or(0, |it| it.consumers().public_count());
@@ -527,7 +494,7 @@ impl StreamReplica {
             is_current,
             avoids_gets,
             knows_consumers,
-            readers: self.readers(stream, cx),
+            readers: self.queue_readers(stream, cx),
             lacks_space,
             has_go_member: cx.groups.go_server_in(self.id).is_some(),
             age_rule,
@@ -542,7 +509,7 @@ impl StreamReplica {
     }
 
     /// The kinds of consumers that are assigned to `stream`, if it is a work queue.
-    fn readers(&self, stream: &Stream, cx: &ClusterContext<'_>) -> QueueReaders {
+    fn queue_readers(&self, stream: &Stream, cx: &ClusterContext<'_>) -> QueueReaders {
         if stream.config().retention != RetentionPolicy::WorkQueue {
             return QueueReaders::Unknown;
         }
@@ -569,23 +536,14 @@ impl StreamReplica {
             self.progress.confirmed_at = Some(cx.time);
         }
 
-        if self.leads() {
+        if let Some(Lead { since, .. }) = self.lead {
             // It replies to updates itself, so it can only have missed those before its election.
             // Without a meta leader, messages must still expire.
-            let elected_at = self.progress.elected_at;
-            let knows_age = self.progress.confirmed_at >= Some(elected_at)
-                || elected_at + AWAIT_META_HEARTBEATS * cx.settings.raft.heartbeat <= cx.time;
+            let knows_age = self.progress.confirmed_at >= Some(since)
+                || since + AWAIT_META_HEARTBEATS * cx.settings.raft.heartbeat <= cx.time;
             return if is_current && knows_age { AgeRule::Propose } else { AgeRule::Keep };
         }
         if is_confirmed && self.is_led_by_go_server(cx) { AgeRule::Remove } else { AgeRule::Keep }
-    }
-
-    /// Whether the replica leads, or has applied all that its leader has committed.
-    fn is_up_to_date(&self, cx: &ClusterContext<'_>) -> bool {
-        cx.groups.raft(self.id).is_some_and(|raft| match raft.state() {
-            State::Leader => self.leads(),
-            _ => raft.leader().is_some() && raft.current(cx.time) && !raft.damaged(),
-        })
     }
 
     /// The stream's state, if the replica has applied the entry `applied` and synced the messages
@@ -595,8 +553,7 @@ impl StreamReplica {
         applied: Index,
         cx: &mut ClusterContext<'_>,
     ) -> Option<StreamState> {
-        let is_complete = self.failure.is_none()
-            && self.progress.current_at.is_some()
+        let is_complete = self.progress.current_at.is_some()
             && cx.with_stream(self.stream, |it, cx| it.sync_through(self.progress.fetched, cx))?
             && cx.groups.raft(self.id)?.progress().1 >= applied;
         cx.engine.stream(self.stream).filter(|_| is_complete).map(Stream::state)
@@ -621,7 +578,7 @@ impl StreamReplica {
             let bytes: usize = entries.iter().map(Bytes::len).sum();
             cx.out.count_replicated(&self.account, messages * followers, bytes * followers);
         }
-        propose_all(self.id, self.leads, entries, cx);
+        propose_all(self.id, self.term(), entries, cx);
     }
 
     /// Takes a snapshot if the log is long.
@@ -651,8 +608,7 @@ impl StreamReplica {
     pub(super) fn compact(&mut self, cx: &mut ClusterContext<'_>) {
         let Some((index, _)) = cx.groups.compactable(self.id) else { return };
         if self.snapshot.is_waiting()
-            || self.loss.is_open()
-            || self.has_absences()
+            || !self.may_vouch(cx)
             || !self.can_apply(cx.engine)
             || !cx.engine.stream(self.stream).is_some_and(|stream| stream.matches_log())
         {
@@ -690,32 +646,20 @@ mod tests {
 
     #[test]
     fn only_a_leader_serves_catch_ups_and_only_a_whole_store_serves_repairs() {
-        let mut replica = StreamReplica {
-            id: GroupId::new(1),
-            stream: StreamId::new(2),
-            account: "A".into(),
-            name: "S".into(),
-            group: "G".into(),
-            sync: "sync".into(),
-            leads: None,
-            leader: None,
-            progress: Progress::default(),
-            failure: None,
-            snapshot: PendingSnapshot::default(),
-            loss: LossRecovery::default(),
-            read_failure: None,
-            new_until: Time::ZERO,
-            expects_history: false,
-            lost_source: None,
-        };
+        let mut replica =
+            StreamReplica { group: "G".into(), sync: "sync".into(), ..StreamReplica::default() };
         let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));
         assert_eq!(serves(&replica), (false, false));
-        replica.progress.is_open = true;
+        replica.phase.enter(Phase::Applying);
         assert_eq!(serves(&replica), (false, true));
-        (replica.leads, replica.progress.snapshot) =
-            (Some(Term(1)), Some(ReplicatedState::default()));
+
+        replica.lead = Some(Lead { term: Term(1), since: Time::ZERO, must_skip: false });
+        let snapshot = ReplicatedState::default();
+        replica
+            .phase
+            .enter(Phase::Installing(state::Installation { snapshot, followed: None }.into()));
         assert_eq!(serves(&replica), (true, false));
-        assert!(!replica.is_at_rest() && !replica.serves("other", "G"));
+        assert!(!replica.serves("other", "G"));
     }
 
     /// Streams that the first server leads, and whose replicas on the third have failed and so
@@ -781,9 +725,10 @@ mod tests {
             let replica = state.assets.replicas_mut().stream_mut(id).expect("a replica");
             for _ in 0..3 {
                 replica.fail("no inodes".to_owned(), cx);
-                replica.progress.retries = true;
+                replica.fault =
+                    Fault::Stopped { error: "no inodes".to_owned(), is_transient: true };
                 replica.check(false, cx);
-                assert!(replica.failure.is_none() && replica.is_behind(cx.time, Time::ZERO, cx));
+                assert!(replica.failure().is_none() && replica.is_behind(cx.time, Time::ZERO, cx));
             }
         });
 
@@ -802,7 +747,7 @@ mod tests {
         let id = cluster.group_id(server, "S").expect("a group");
         cluster.inside(server, "S", |state, cx| {
             let replica = state.assets.replicas_mut().stream_mut(id).expect("a replica");
-            let (stream, term) = (replica.stream, replica.leads.expect("a term"));
+            let (stream, term) = (replica.stream, replica.term().expect("a term"));
             let limits = cx.engine.stream(stream).expect("a stream").limits_in_force();
             replica.on_event(GroupEvent::Follows, cx);
             cx.try_with_stream(stream, |it, cx| it.enforce_limits(limits, cx)).expect("a job");
@@ -810,7 +755,7 @@ mod tests {
 
             replica.lost_source = Some(cx.own);
             replica.on_event(GroupEvent::Leads(term), cx);
-            assert!(replica.progress.must_skip);
+            assert!(replica.lead.is_some_and(|lead| lead.must_skip));
             assert!(!cx.engine.stream(stream).expect("a stream").leads());
         });
         cluster.seconds(1);

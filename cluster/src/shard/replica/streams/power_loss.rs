@@ -13,6 +13,7 @@
 
 use super::StreamReplica;
 use super::catchup::CatchUp;
+use super::state::Lead;
 use crate::entries::stream::{LOSS_NOTICE, StreamOp, encode_all};
 use crate::raft::storage::MAX_UNSYNCED_OPERATIONS;
 use crate::raft::types::Term;
@@ -106,7 +107,7 @@ impl StreamReplica {
     /// copy would lack both the tail and what that has replaced. Without such a tail, a replica
     /// under repair must serve: it cannot lead, and waits for that peer.
     pub(crate) fn is_fit_to_copy(&self, stream: &Stream) -> bool {
-        let awaits_repair = self.progress.catch_up.as_ref().is_some_and(CatchUp::is_repair);
+        let awaits_repair = self.phase.catch_up().is_some_and(CatchUp::is_repair);
         !self.recovers_from_loss() || (awaits_repair && !stream.replaces_messages())
     }
 
@@ -166,6 +167,7 @@ impl StreamReplica {
 
         let follows = self.leader.is_some_and(|leader| leader != cx.own) && !self.is_catching_up();
         let is_past_election = |raft: &Raft| raft.is_of_current_term(raft.progress().1);
+        let is_idle = self.is_idle();
         match &mut self.loss.phase {
             Phase::Open { since, .. } if !follows => *since = cx.time,
             Phase::Open { since, .. } if *since + MAX_WAIT < cx.time => {
@@ -179,7 +181,7 @@ impl StreamReplica {
             }
             Phase::Idle
                 if self.progress.current_at.is_some()
-                    && self.progress.is_idle()
+                    && is_idle
                     && cx.groups.raft(self.id).is_some_and(is_past_election) =>
             {
                 self.end_loss_recovery(cx);
@@ -219,7 +221,7 @@ impl StreamReplica {
         let Phase::Open { skipped_in, .. } = &mut self.loss.phase else {
             self.loss.phase = Phase::Idle;
             self.compact(cx);
-            if let Some(term) = self.leads {
+            if let Some(term) = self.term() {
                 self.start_leading(term, cx);
             }
             return;
@@ -227,7 +229,7 @@ impl StreamReplica {
 
         let raft = cx.groups.raft(self.id);
         let has_applied_all = raft.is_some_and(|raft| raft.progress().1 == raft.last().index);
-        let Some(term) = self.leads.filter(|_| has_applied_all) else { return };
+        let Some(Lead { term, .. }) = self.lead.filter(|_| has_applied_all) else { return };
         // A store that is older than its log begins with its state, as without a loss.
         if stream.is_ahead_of_log() || *skipped_in == Some(term) {
             return self.propose_state(term, cx);
@@ -245,7 +247,7 @@ impl StreamReplica {
         cx.out.log(Level::Warn, &text);
         match encode_all(changes.into_iter().map(|change| StreamOp::of(change, &self.name))) {
             Ok(entries) if entries.is_empty() => self.propose_state(term, cx),
-            Ok(entries) => propose_all(self.id, self.leads, entries, cx),
+            Ok(entries) => propose_all(self.id, self.term(), entries, cx),
             Err(error) => self.fail(error.to_string(), cx),
         }
     }

@@ -6,6 +6,7 @@
 //!
 //! Invariant: a single failed read moves no leader.
 
+use super::state::Lead;
 use super::{StreamReplica, StreamReplicas};
 use crate::meta::status::UnreadableStream;
 use crate::raft::Time;
@@ -78,9 +79,8 @@ impl StreamReplica {
             cx.work.unreadable.push_back(self.id);
         }
 
-        let elected_at = self.progress.elected_at;
         if self.cannot_read()
-            && self.leads()
+            && let Some(Lead { since: elected_at, .. }) = self.lead
             && let Some(failure) = &mut self.read_failure
             && failure.handed_over != Some(elected_at)
             && elected_at + failure.tenure <= cx.time

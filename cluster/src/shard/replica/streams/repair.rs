@@ -250,7 +250,7 @@ impl Repair {
 impl StreamReplica {
     /// The peers that may have what this replica has lost; `None` without a repair or an open log.
     pub(super) fn repair_peers(&self, cx: &ClusterContext<'_>) -> Option<Vec<PeerId>> {
-        if !self.progress.catch_up.as_ref()?.is_repair() {
+        if !self.phase.catch_up()?.is_repair() {
             return None;
         }
         self.other_peers(cx)
@@ -284,7 +284,7 @@ impl StreamReplica {
         if !request.is_repair() && !self.is_unserved(cx) {
             return;
         }
-        let Some(catch_up) = &mut self.progress.catch_up else { return };
+        let Some(catch_up) = self.phase.catch_up_mut() else { return };
         // The wanted messages may be among those that it is about to store.
         if catch_up.has_entries() || !cx.engine.can_apply(self.stream) {
             return;
@@ -317,12 +317,11 @@ impl StreamReplica {
 
     /// Starts the repair of a replica that has lost messages.
     pub(super) fn repair_if_damaged(&mut self, cx: &mut ClusterContext<'_>) {
-        let progress = &self.progress;
-        if self.failure.is_some() || progress.catch_up.is_some() || progress.snapshot.is_some() {
+        if self.failure().is_some() || !self.phase.is_applying() {
             return;
         }
         let is_up_to_date = self.is_up_to_date(cx);
-        let stream = cx.engine.stream(self.stream).filter(|_| progress.is_open);
+        let stream = cx.engine.stream(self.stream);
         let Some(stream) = stream.filter(|stream| wanted(stream, is_up_to_date).is_some()) else {
             return;
         };
@@ -369,7 +368,7 @@ impl StreamReplica {
 
     /// Compares a follower's digest with its leader's; logs, counts and announces a difference.
     pub(super) fn compare_digest(&mut self, part: u64, hash: u64, cx: &mut ClusterContext<'_>) {
-        if self.leads.is_some() {
+        if self.leads() {
             return;
         }
         let Some((digest, matches)) = self.progress.digest.compare(part, hash) else { return };

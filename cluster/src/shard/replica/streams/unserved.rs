@@ -76,14 +76,14 @@ impl Unserved {
 impl StreamReplica {
     /// Whether the replica waits for a catch-up that no leader serves.
     pub(super) fn is_unserved(&self, cx: &ClusterContext<'_>) -> bool {
-        self.progress.catch_up.as_ref().is_some_and(|it| !it.is_repair())
-            && self.failure.is_none()
+        self.phase.catch_up().is_some_and(|it| !it.is_repair())
+            && self.failure().is_none()
             && !self.is_served(cx)
     }
 
     /// The first and the last sequence that the replica waits for, if no peer has them either.
-    pub(crate) fn missing_everywhere(&self) -> Option<(u64, u64)> {
-        let loss = self.progress.catch_up.as_ref()?.unserved.as_ref()?.loss.as_ref()?;
+    pub(super) fn missing_everywhere(&self) -> Option<(u64, u64)> {
+        let loss = self.phase.catch_up()?.unserved.as_ref()?.loss.as_ref()?;
         Some((loss.first, loss.last))
     }
 
@@ -110,7 +110,7 @@ impl StreamReplica {
     pub(super) fn check_unserved(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         let peers = if self.is_unserved(cx) { self.other_peers(cx) } else { None };
         let peers = peers.filter(|all| all.iter().all(|peer| cx.has_extensions(*peer)));
-        let Some(catch_up) = &mut self.progress.catch_up else { return false };
+        let Some(catch_up) = self.phase.catch_up_mut() else { return false };
         let Some(peers) = peers else {
             return catch_up.unserved.take().is_some_and(|it| it.asks_from <= cx.time);
         };
@@ -137,7 +137,7 @@ impl StreamReplica {
     fn review_loss(&mut self, cx: &ClusterContext<'_>) -> Option<(u64, u64, Consent)> {
         let assignment = &cx.meta.assignments().stream(&self.account, &self.name)?.assignment;
         let config = &assignment.stream.config;
-        let catch_up = self.progress.catch_up.as_mut()?;
+        let catch_up = self.phase.catch_up_mut()?;
         let first = cx.engine.stream(self.stream)?.last_sequence().next().get();
         let last = catch_up.last.get();
         let unserved = catch_up.unserved.as_mut()?;

@@ -1,0 +1,283 @@
+//! The state of a stream's replica, and what the replica may do in that state.
+//!
+//! A replica is in one [`Phase`], which says what it does with its log:
+//!
+//! ```text
+//!                          +--> Installing --+
+//! Opening --> Applying ----+                 +--> Applying
+//!                          +--> Fetching ----+
+//! ```
+//!
+//! A [`Fault`] stops the work of any phase. Two questions can stay open through several phases:
+//! why messages are [absent](super::absences), and what a [power loss](super::power_loss) has
+//! taken. [`Condition`] sums up what the store lacks, and every permission follows from there:
+//!
+//! | The replica may | if |
+//! |---|---|
+//! | lead | it has no fault, and does not fetch |
+//! | take a snapshot, or vouch for a removal | it has not stopped, and lacks at most entries of its log |
+//! | feed consumers | it is whole |
+//! | answer direct gets | it is whole, has not stopped, and was up to date a moment ago |
+//! | serve publishers and requests | it leads, and has settled both questions |
+//!
+//! The replica is healthy if it has not stopped, is whole and up to date, and can read its store.
+
+use super::StreamReplica;
+use super::catchup::CatchUp;
+use crate::raft::types::Term;
+use crate::raft::{Raft, State, Time};
+use crate::shard::ClusterContext;
+use crate::shard::groups::Groups;
+use crate::shard::replica::Worklists;
+use jetstream::store::deletes::ReplicatedState;
+use jetstream::store::error::StoreResult;
+use jetstream::stream::Stream;
+
+/// How long a replica still counts as current: a busy follower is often an entry behind, and a
+/// change of leader takes a moment.
+const CURRENT_FOR: Time = Time::from_millis(750);
+
+/// What a replica does with its log; see the module.
+#[derive(Default)]
+pub(super) enum Phase {
+    /// The log is not open yet.
+    #[default]
+    Opening,
+    /// The replica applies the committed entries.
+    Applying,
+    /// The store follows a snapshot. Entries wait.
+    Installing(Box<Installation>),
+    /// The replica catches up or repairs from a peer's store. Entries wait.
+    Fetching(Box<CatchUp>),
+}
+
+/// A snapshot that the store has yet to follow.
+pub(super) struct Installation {
+    pub snapshot: ReplicatedState,
+    /// The outcome of the store's job, until the replica resumes.
+    pub followed: Option<StoreResult<()>>,
+}
+
+impl Phase {
+    /// Moves on to `next`.
+    ///
+    /// # Panics
+    /// The transition would drop work without which the store lacks messages.
+    pub(super) fn enter(&mut self, next: Phase) {
+        use Phase::{Applying, Fetching, Installing, Opening};
+        let is_allowed = match (&*self, &next) {
+            (Opening | Installing(_), Applying) | (Applying, Installing(_) | Fetching(_)) => true,
+            // A newer snapshot includes the older snapshot.
+            (Installing(_), Installing(_)) => true,
+            (Fetching(catch_up), Applying) => !catch_up.has_request(),
+            _ => false,
+        };
+        assert!(is_allowed, "a replica cannot go from {} to {}", self.name(), next.name());
+        *self = next;
+    }
+
+    fn name(&self) -> &'static str {
+        match self {
+            Phase::Opening => "opening",
+            Phase::Applying => "applying",
+            Phase::Installing(_) => "installing",
+            Phase::Fetching(_) => "fetching",
+        }
+    }
+
+    pub(super) fn is_applying(&self) -> bool {
+        matches!(self, Phase::Applying)
+    }
+
+    pub(super) fn snapshot(&self) -> Option<&ReplicatedState> {
+        let Phase::Installing(installation) = self else { return None };
+        Some(&installation.snapshot)
+    }
+
+    pub(super) fn catch_up(&self) -> Option<&CatchUp> {
+        let Phase::Fetching(catch_up) = self else { return None };
+        Some(catch_up)
+    }
+
+    pub(super) fn catch_up_mut(&mut self) -> Option<&mut CatchUp> {
+        let Phase::Fetching(catch_up) = self else { return None };
+        Some(catch_up)
+    }
+}
+
+/// An error of a replica's store or log.
+#[derive(Default, PartialEq, Eq)]
+pub(super) enum Fault {
+    #[default]
+    None,
+    /// The replica applies nothing. A transient error ends when the store takes messages again.
+    Stopped { error: String, is_transient: bool },
+    /// The replica tries again, and has recovered if the next check finds no error.
+    Retrying { error: String },
+}
+
+/// A leader's term of office. It begins when the leader has applied its whole log.
+#[derive(Clone, Copy)]
+pub(super) struct Lead {
+    pub term: Term,
+    pub since: Time,
+    /// The leader serves nobody until it has skipped the sequences that its consumers have passed.
+    pub must_skip: bool,
+}
+
+/// What a replica's store lacks. If several variants apply, the first counts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Condition {
+    /// The replica waits for these sequences, and no peer has them either.
+    MissingEverywhere { first: u64, last: u64 },
+    /// The store has lost messages within these sequences, which await a repair.
+    Damaged { first: u64, last: u64 },
+    /// The store is behind a snapshot, or fetches messages.
+    CatchingUp,
+    /// The replica does not know yet whether the store lacks messages.
+    InDoubt,
+    /// The store lacks only entries of the log. Until those are applied, the store may be truncated,
+    /// hold messages that were removed long ago, or lack both the old and the new value of a key.
+    Replaying,
+    /// The store is the stream as of some entry.
+    Whole,
+}
+
+/// Who may read a replica's store.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Readers {
+    Nobody,
+    /// Those who can wait for later messages.
+    Consumers,
+    /// Also those who expect the latest message, such as direct gets.
+    Everybody,
+}
+
+impl StreamReplica {
+    /// What `stream`, which is this replica's, lacks.
+    pub(crate) fn condition(&self, stream: &Stream, groups: &Groups) -> Condition {
+        if let Some((first, last)) = self.missing_everywhere() {
+            return Condition::MissingEverywhere { first, last };
+        }
+        if let Some((first, last)) = stream.lost() {
+            return Condition::Damaged { first: first.get(), last: last.get() };
+        }
+
+        let has_applied = |raft: &Raft| raft.progress().1 >= self.progress.fetched_at;
+        let has_replayed = self.progress.is_replayed
+            && (self.leads() || groups.raft(self.id).is_none_or(has_applied));
+        match self.phase {
+            Phase::Opening => Condition::Replaying,
+            Phase::Installing(_) | Phase::Fetching(_) => Condition::CatchingUp,
+            Phase::Applying if self.has_absences() || self.loss.is_open() => Condition::InDoubt,
+            Phase::Applying if has_replayed => Condition::Whole,
+            Phase::Applying => Condition::Replaying,
+        }
+    }
+
+    /// Whether the replica should accept a leadership transfer, and campaign as early as its peers.
+    pub(super) fn may_lead(&self) -> bool {
+        self.fault == Fault::None && !self.is_catching_up()
+    }
+
+    /// Whether a message that the applied entries have stored, and that the store lacks, is known to
+    /// be removed. Only then may the store's state become a snapshot, or settle a peer's doubt.
+    pub(super) fn may_vouch(&self, cx: &ClusterContext<'_>) -> bool {
+        let condition = cx.engine.stream(self.stream).map(|it| self.condition(it, cx.groups));
+        self.failure().is_none()
+            && matches!(condition, Some(Condition::Replaying | Condition::Whole))
+    }
+
+    /// Records whether the replica is up to date now, and returns who may read its store.
+    pub(super) fn review_readers(&mut self, stream: &Stream, cx: &ClusterContext<'_>) -> Readers {
+        let is_up_to_date = self.is_up_to_date(cx);
+        if !self.progress.is_replayed && self.is_idle() {
+            self.progress.is_replayed = cx.groups.raft(self.id).is_some_and(|raft| {
+                let applied = raft.progress().1;
+                // The end of the log may never be committed. But a new leader knows what is
+                // committed only once an entry of its own term is.
+                (applied >= self.progress.replayed_through && !stream.is_ahead_of_log())
+                    || (is_up_to_date && (self.leads() || raft.is_of_current_term(applied)))
+            });
+        }
+
+        let is_whole = self.condition(stream, cx.groups) == Condition::Whole;
+        let has_stopped = self.failure().is_some();
+        let progress = &mut self.progress;
+        if !is_whole || has_stopped {
+            progress.current_at = None;
+        } else if is_up_to_date {
+            if progress.current_at.is_none() {
+                progress.whole_since = cx.time;
+            }
+            progress.current_at = progress.current_at.max(Some(cx.time));
+        }
+        progress.is_isolated = cx.groups.is_isolated_leader(self.id, cx.time)
+            || (progress.is_isolated && !is_up_to_date);
+
+        match progress.current_at {
+            Some(at) if cx.time < at + CURRENT_FOR && !progress.is_isolated => Readers::Everybody,
+            Some(_) => Readers::Consumers,
+            // After a power loss, the part of the store that replay has not compared yet may have
+            // holes.
+            None if is_whole && !stream.is_ahead_of_log() => Readers::Consumers,
+            None => Readers::Nobody,
+        }
+    }
+
+    /// Whether the replica leads, or has applied all that its leader has committed.
+    pub(super) fn is_up_to_date(&self, cx: &ClusterContext<'_>) -> bool {
+        cx.groups.raft(self.id).is_some_and(|raft| match raft.state() {
+            State::Leader => self.leads(),
+            _ => raft.leader().is_some() && raft.current(cx.time) && !raft.damaged(),
+        })
+    }
+
+    /// Whether all entries that the group has handed over are applied.
+    pub(super) fn is_idle(&self) -> bool {
+        self.phase.is_applying() && self.progress.unfinished.is_none()
+    }
+
+    /// Panics if a permission that the stream holds does not follow from the replica's state.
+    pub(in crate::shard::replica) fn check_invariants(&self, stream: &Stream, work: &Worklists) {
+        let is_in_doubt = self.has_absences() || self.loss.is_open();
+        if stream.is_replicated() && stream.leads() {
+            let is_ready = self.lead.is_some_and(|lead| !lead.must_skip);
+            assert!(is_ready && !is_in_doubt, "{} must not serve publishers", self.label());
+        }
+
+        let status = stream.replica_status();
+        if stream.is_replicated() && status.is_consistent {
+            let is_whole = self.phase.is_applying() && self.progress.is_replayed && !is_in_doubt;
+            assert!(is_whole, "{} must not feed consumers", self.label());
+        }
+        assert!(status.is_consistent || !status.is_current, "{} answers gets", self.label());
+
+        let is_at_rest = matches!(self.phase, Phase::Opening) || self.is_idle();
+        let is_resumed = is_at_rest || self.failure().is_some() || work.stalled.contains(&self.id);
+        assert!(is_resumed, "{} is never resumed", self.label());
+
+        let requests = work.inboxes.values().filter(|group| **group == self.id).count();
+        let has_request = self.phase.catch_up().is_some_and(CatchUp::has_request);
+        assert_eq!(requests, usize::from(has_request), "the open requests of {}", self.label());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn installing() -> Phase {
+        let snapshot = ReplicatedState::default();
+        Phase::Installing(Box::new(Installation { snapshot, followed: None }))
+    }
+
+    #[test]
+    #[should_panic(expected = "from installing to fetching")]
+    fn a_fetch_cannot_displace_a_snapshot() {
+        let mut phase = Phase::Opening;
+        for next in [Phase::Applying, installing(), installing(), Phase::Fetching(Box::default())] {
+            phase.enter(next);
+        }
+    }
+}
