@@ -31,14 +31,22 @@ pub enum SideFile {
     Reserved,
     /// The fact that a stream has started again without its messages.
     Emptied,
+    /// The fact that a replica has started without its files, and has not caught up since.
+    Refilling,
     /// The log that a stream or consumer gives up as it scales down to one replica.
     LastLog,
 }
 
 impl SideFile {
     /// Every kind of side file.
-    pub const ALL: [SideFile; 5] =
-        [SideFile::Lost, SideFile::Kept, SideFile::Reserved, SideFile::Emptied, SideFile::LastLog];
+    pub const ALL: [SideFile; 6] = [
+        SideFile::Lost,
+        SideFile::Kept,
+        SideFile::Reserved,
+        SideFile::Emptied,
+        SideFile::Refilling,
+        SideFile::LastLog,
+    ];
 
     /// The name of the file.
     pub fn name(self) -> &'static str {
@@ -47,6 +55,7 @@ impl SideFile {
             SideFile::Kept => "kept.db",
             SideFile::Reserved => "reserved.db",
             SideFile::Emptied => "emptied.db",
+            SideFile::Refilling => "refilling.db",
             SideFile::LastLog => "last-log",
         }
     }
@@ -93,6 +102,7 @@ impl SideFile {
             SideFile::Lost => first == BARE_SEQUENCE_SET,
             SideFile::Kept | SideFile::Emptied => first == b'{',
             SideFile::Reserved => first.is_ascii_digit(),
+            SideFile::Refilling => false,
             SideFile::LastLog => first.is_ascii_alphanumeric(),
         }
     }

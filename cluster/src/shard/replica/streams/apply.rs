@@ -153,6 +153,7 @@ impl StreamReplica {
     fn await_snapshot(&mut self, snapshot: &[u8], is_entry: bool, cx: &mut ClusterContext<'_>) {
         match ReplicatedState::decode(snapshot) {
             Ok(state) => {
+                self.record_missing_files(&state, cx);
                 self.expect_messages(&state, is_entry, cx);
                 self.phase.enter(Phase::Installing(
                     Installation { snapshot: state, followed: None }.into(),

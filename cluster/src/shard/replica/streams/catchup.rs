@@ -536,6 +536,7 @@ impl StreamReplica {
                 None => {
                     let text = format!("Catchup for stream {} complete", self.label());
                     cx.out.log(Level::Info, &text);
+                    self.forget_missing_files(cx);
                 }
             }
             self.end_catch_up(cx);

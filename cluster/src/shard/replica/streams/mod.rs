@@ -80,6 +80,10 @@ pub(crate) struct StreamReplica {
     new_until: Time,
     /// The stream had several peers before this server started, so some log should have entries.
     expects_history: bool,
+    /// The stream was assigned before this server started.
+    is_restart: bool,
+    /// The replica has started without its files, and has not caught up since; see [`unserved`].
+    misses_files: bool,
     /// The peer that was removed before this new replica got an entry from it.
     lost_source: Option<PeerId>,
 }
@@ -101,6 +105,7 @@ impl StreamReplica {
             group: assignment.group.name.clone(),
             sync: assignment.sync.clone(),
             new_until: if is_starting { Time::ZERO } else { cx.time + NEW_FOR },
+            is_restart,
             expects_history: is_restart && assignment.group.peers.len() > 1,
             ..StreamReplica::default()
         }
@@ -316,11 +321,6 @@ impl StreamReplica {
     /// with an empty log and an unused store. A stream in memory is expected to start empty.
     fn report_if_emptied(&self, cx: &mut ClusterContext<'_>) {
         let has_new_log = |raft: &Raft| raft.is_of_current_term(Index(1));
-        let has_new_files = |stream: &Stream| {
-            let config = stream.config();
-            config.storage == StorageType::File
-                && stream.last_sequence().get() < config.first_seq.max(1)
-        };
         if (self.expects_history || self.lost_source.is_some())
             && cx.groups.raft(self.id).is_some_and(has_new_log)
             && cx.engine.stream(self.stream).is_some_and(has_new_files)
@@ -631,6 +631,12 @@ impl StreamReplica {
             cx.install_snapshot(self.id, index, state);
         }
     }
+}
+
+/// Whether a stream is in files that have never held a message.
+fn has_new_files(stream: &Stream) -> bool {
+    let config = stream.config();
+    config.storage == StorageType::File && stream.last_sequence().get() < config.first_seq.max(1)
 }
 
 /// The replicas of a shard, by group.

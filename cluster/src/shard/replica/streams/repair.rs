@@ -38,7 +38,7 @@ const SPAN: u64 = 4_096;
 /// this operation.
 const ALSO_LOST: u8 = 0xff;
 /// The first byte of a message with the first and the last sequence that a peer has yet to fetch.
-/// They are neither in its store nor in its log.
+/// They are neither in its store nor in its log. A last byte is 1 if the peer's files may come back.
 const UNFETCHED: u8 = 0xfe;
 /// How long [`UNFETCHED`] counts: enough to ask all peers. The sender may fetch from another one.
 const UNFETCHED_FOR: Time = Time::from_secs(10);
@@ -94,20 +94,24 @@ pub(crate) struct Repair {
 pub(super) struct Unfetched {
     first: u64,
     last: u64,
+    /// The peer has started without its files.
+    misses_files: bool,
     expires: Time,
 }
 
 impl Unfetched {
-    fn encode(first: u64, last: u64) -> Bytes {
-        [&[UNFETCHED][..], &first.to_le_bytes(), &last.to_le_bytes()].concat().into()
+    fn encode(first: u64, last: u64, misses_files: bool) -> Bytes {
+        let misses_files = [u8::from(misses_files)];
+        [&[UNFETCHED][..], &first.to_le_bytes(), &last.to_le_bytes(), &misses_files].concat().into()
     }
 
     pub(super) fn decode(payload: &[u8], now: Time) -> Option<Unfetched> {
-        let [UNFETCHED, range @ ..] = payload else { return None };
+        let [UNFETCHED, range @ .., misses_files] = payload else { return None };
         let (first, last) = range.split_first_chunk::<8>()?;
         Some(Unfetched {
             first: u64::from_le_bytes(*first),
             last: u64::from_le_bytes(last.try_into().ok()?),
+            misses_files: *misses_files != 0,
             expires: now + UNFETCHED_FOR,
         })
     }
@@ -135,6 +139,11 @@ impl UnfetchedByPeer {
     /// Whether all `peers` have yet to fetch all sequences from `first` to `last`.
     pub(super) fn covers(&self, peers: &[PeerId], first: u64, last: u64) -> bool {
         self.common_to(peers).is_some_and(|(from, to)| from <= first && last <= to)
+    }
+
+    /// Whether a peer has started without its files.
+    pub(super) fn has_missing_files(&self) -> bool {
+        self.0.values().any(|it| it.misses_files)
     }
 
     /// The first and the last sequence that all `peers` have yet to fetch: without peers, any.
@@ -303,7 +312,8 @@ impl StreamReplica {
             if request.is_repair() {
                 catch_up.damaged_peer = peer_of(&request.peer);
             }
-            vec![Unfetched::encode(stream.last_sequence().next().get(), catch_up.last.get())]
+            let first = stream.last_sequence().next().get();
+            vec![Unfetched::encode(first, catch_up.last.get(), self.misses_files)]
         };
         replies.push(Bytes::new());
         for reply in replies {

@@ -3,23 +3,29 @@
 //! The replica then asks its peers in turn, as a [`repair`] does. Each sends the part that it has,
 //! or says what it has yet to fetch. So all get the longest copy, and learn that nobody has the rest.
 //!
+//! The stream then reports the loss and goes on, unless a replica has started without its files.
+//! Those files may come back, for example with a forgotten mount, and the snapshots of a stream that
+//! has gone on would empty them. The side file `refilling.db` keeps that fact over restarts.
+//!
 //! Invariant: messages are given up only when every other member or assigned peer has yet to fetch
-//! them too, and no files can come back: the stream is in memory, or an operator has removed a peer
-//! or accepted the loss. Once the stream has gone on, its snapshots would empty such files.
+//! them too, and no files can come back, or an operator has removed a peer or accepted the loss.
 
-use super::StreamReplica;
 use super::catchup::SyncRequest;
 use super::repair::{self, Unfetched, UnfetchedByPeer};
+use super::{StreamReplica, has_new_files};
 use crate::entries::stream::StreamOp;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::replica::checks;
 use jetstream::config::StorageType;
+use jetstream::disk::{SideFile, remove_file_if_exists, write_new};
 use jetstream::problem::Kind;
 use jetstream::shard::{Incoming, Level};
+use jetstream::store::deletes::ReplicatedState;
 use jetstream::stream::loss_acceptance;
 use jetstream::types::StreamSequence;
+use std::path::PathBuf;
 
 /// How long a replica waits for a leader before it asks its peers: longer than an election timeout.
 const ASK_PEERS_AFTER: Time = Time::from_secs(10);
@@ -48,7 +54,7 @@ struct Loss {
 /// Why a stream may go on without messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Consent {
-    /// They were in memory, or on a peer that an operator has removed.
+    /// No replica misses its files, or an operator has removed the peer that had the messages.
     Implied,
     /// An operator has accepted this very loss, so it is no problem to report.
     Given,
@@ -74,6 +80,47 @@ impl Unserved {
 }
 
 impl StreamReplica {
+    /// Called before the store follows `snapshot`. Records that the store's files are missing, or
+    /// recalls that fact from an earlier run.
+    pub(super) fn record_missing_files(
+        &mut self,
+        snapshot: &ReplicatedState,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(stream) = cx.engine.stream(self.stream) else { return };
+        let is_behind = stream.last_sequence() < snapshot.last;
+        let is_on_disk = stream.config().storage == StorageType::File;
+        if self.misses_files || !self.is_restart || !is_behind || !is_on_disk {
+            return;
+        }
+
+        let (disk, path) = (cx.engine.disk().as_ref(), self.refilling_file(cx));
+        if !has_new_files(stream) {
+            // A file that cannot be read may exist.
+            self.misses_files = !matches!(disk.try_exists(&path), Ok(false));
+            return;
+        }
+        self.misses_files = true;
+        // A server that has lost its disk writes one for each stream, so the file is not synced.
+        if let Err(error) = write_new(disk, &path, &SideFile::Refilling.encode(&[])) {
+            cx.out.log(Level::Warn, &format!("Could not write {}: {error}", path.display()));
+        }
+    }
+
+    /// Records that the replica has caught up, and needs its former files no more.
+    pub(super) fn forget_missing_files(&mut self, cx: &mut ClusterContext<'_>) {
+        let path = self.refilling_file(cx);
+        if std::mem::take(&mut self.misses_files)
+            && let Err(error) = remove_file_if_exists(cx.engine.disk().as_ref(), &path)
+        {
+            cx.out.log(Level::Warn, &format!("Could not remove {}: {error}", path.display()));
+        }
+    }
+
+    fn refilling_file(&self, cx: &ClusterContext<'_>) -> PathBuf {
+        SideFile::Refilling.path(&cx.engine.files().stream_dir(&self.account, &self.name))
+    }
+
     /// Whether the replica waits for a catch-up that no leader serves.
     pub(super) fn is_unserved(&self, cx: &ClusterContext<'_>) -> bool {
         self.phase.catch_up().is_some_and(|it| !it.is_repair())
@@ -149,7 +196,7 @@ impl StreamReplica {
         }
 
         let loss = unserved.loss.as_mut()?;
-        let is_implied = config.storage == StorageType::Memory
+        let is_implied = !(self.misses_files || unserved.unfetched.has_missing_files())
             || assignment.group.desired.as_ref().is_some_and(|it| !it.removed.is_empty());
         loss.consent = if accepted.is_some() && accepted != loss.earlier {
             Some(Consent::Given)
@@ -189,7 +236,9 @@ mod tests {
     use crate::shard::tests::rejoin::remove;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::disk::{Disk, Durability};
     use serde_json::json;
+    use std::path::Path;
 
     #[test]
     fn new_peers_go_on_with_the_longest_copy_and_wait_for_it_while_it_is_down() {
@@ -244,5 +293,48 @@ mod tests {
             assert_eq!(cluster.send("s.a", "", "10")["seq"], 11);
             assert_eq!(cluster.content("S"), numbers(10..11));
         }
+    }
+
+    /// The others have an older part, so a second start finds used stores everywhere.
+    #[test]
+    fn files_that_are_missing_on_one_server_are_awaited_across_restarts() {
+        let mut cluster = with_torn_ends(1);
+        remove(&cluster, 0, "/js/A/streams/S");
+        (0..3).for_each(|server| cluster.start(server));
+        for _ in 0..2 {
+            cluster.seconds(60);
+            for server in 0..3 {
+                let problem = cluster.health_problem(server).unwrap_or_default();
+                assert!(problem.contains("no replica has the messages from 10 to 10"), "{problem}");
+            }
+            cluster.restart_all(false);
+        }
+    }
+
+    #[test]
+    fn a_stream_whose_end_is_damaged_everywhere_reports_the_loss_and_goes_on() {
+        let mut cluster = with_torn_ends(0);
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.seconds(40);
+        cluster.converge();
+        assert!(reports(&mut cluster, Kind::MessagesLost));
+        assert_eq!(cluster.send("s.a", "", "10")["seq"], 11);
+        assert_eq!(cluster.content("S"), [numbers(0..9), numbers(10..11)].concat());
+    }
+
+    /// Three stopped servers with ten messages. From server `first` on, the last message is cut off.
+    fn with_torn_ends(first: usize) -> TestCluster {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..10);
+        cluster.discard_log(Some("S"));
+        (0..3).for_each(|server| cluster.stop(server));
+        for server in first..3 {
+            let disk = cluster.disk(server);
+            let block = Path::new("/js/A/streams/S/msgs/1.blk");
+            let bytes = disk.read(block).expect("a block");
+            disk.write_atomic(block, &bytes[..bytes.len() - 5], Durability::Synced).expect("cut");
+            disk.remove_file(&block.with_file_name("index.db")).expect("an index");
+        }
+        cluster
     }
 }
