@@ -81,6 +81,14 @@ pub enum Marker {
         /// The leader's hash.
         hash: u64,
     },
+    /// No replica removes a message for lack of interest until its server has applied this entry of
+    /// the meta group's log.
+    Fence {
+        /// The term of the meta entry.
+        term: u64,
+        /// The index of the meta entry.
+        index: u64,
+    },
 }
 
 /// The client request behind a purge or delete.

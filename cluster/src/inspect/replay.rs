@@ -175,7 +175,9 @@ impl Replay<'_> {
                 }
                 Purge::of_expired(*first, stream).map_or(Ok(()), |purge| self.purge(&purge))
             }
-            StreamOp::Marker(Marker::Digest { .. } | Marker::Compare { .. }) => {
+            StreamOp::Marker(
+                Marker::Digest { .. } | Marker::Compare { .. } | Marker::Fence { .. },
+            ) => {
                 stream.abandon_batch();
                 Ok(())
             }

@@ -17,6 +17,7 @@ use super::api::request::Request;
 use super::assets::changes::Origin;
 use super::groups::Groups;
 use super::meta::state::Meta;
+use super::meta::state::MetaProgress;
 use super::peer_windows::SharedWindows;
 use super::write_budget::WriteBudget;
 use super::{ClusterContext, ClusterState, ServerShard, Settings};
@@ -100,6 +101,7 @@ pub(crate) struct Shards {
     /// What the meta shard has last told the stream shards.
     view: MetaView,
     reported_nodes: Nodes,
+    reported_progress: MetaProgress,
     /// Why this server has left the cluster's JetStream.
     disabled: Option<String>,
 }
@@ -179,6 +181,7 @@ impl Shards {
             prefix: format!("$JSC.SHARD.{}.", peer_id(&settings.server_id)),
             view: MetaView::default(),
             reported_nodes: Nodes::default(),
+            reported_progress: MetaProgress::default(),
         }
     }
 
@@ -311,6 +314,11 @@ impl ClusterContext<'_> {
         if self.shards.view != view {
             self.shards.view = view.clone();
             self.shards.command_all(move |_, cx| cx.shards.view = view);
+        }
+
+        let progress = self.meta.progress();
+        if std::mem::replace(&mut self.shards.reported_progress, progress) != progress {
+            self.shards.command_all(move |_, cx| *cx.meta.progress_mut() = progress);
         }
     }
 

@@ -616,6 +616,9 @@ impl ClusterState {
             self.assets.forget_sent_replies(id, cx);
         }
 
+        if cx.work.take_new_fence() {
+            self.assets.retry_confirmations(cx);
+        }
         self.follow_assignments(cx);
     }
 

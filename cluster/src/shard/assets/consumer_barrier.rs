@@ -1,15 +1,16 @@
 //! The reply to the creation or update of a consumer on an interest stream.
 //!
-//! The stream's leader acknowledges and drops a message that no consumer wants. Its server may
-//! learn of the consumer later than the quorum that has created it. So the consumer's leader
-//! replies only when the stream's leader has confirmed that it knows the consumer's filters. A Go
-//! server cannot be asked, and has this gap.
+//! The stream's leader acknowledges and drops a message that no consumer wants. Its server, or that
+//! of its successor, may learn of the consumer later than the quorum that has created the consumer.
+//! So the consumer's leader asks the stream's leader for a fence in the stream's log
+//! (`replica/streams/fence.rs`), and replies when the fence is committed. A Go server cannot be
+//! asked, and has this gap.
 //!
 //! The update of a stream with strong reads waits in the same way for the followers: a follower
 //! that does not know the setting yet would answer gets without asking its leader.
 //!
 //! ```text
-//! $JSC.KNOWS.<peer id>.ask                 {account, stream, consumer, fingerprint}, answered only by a shard that knows it
+//! $JSC.KNOWS.<peer id>.ask                 {account, stream, fact}, answered only by a shard that has the fact
 //! $JSC.KNOWS.<peer id>.<key>-<asked peer>  the reply
 //! ```
 //!
@@ -17,14 +18,14 @@
 
 use super::replies::Reply;
 use crate::meta::convergence::Asset;
-use crate::raft::types::PeerId;
+use crate::raft::types::{Index, PeerId, Position, Term};
 use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use crate::shard::replica::Replicas;
 use crate::shard::replica::reads::is_strong;
 use jetstream::config::RetentionPolicy;
 use jetstream::guarantees::READ_CONSISTENCY;
-use jetstream::shard::{Announcement, AssetId, ConsumerId, Incoming, Shard};
+use jetstream::shard::{Announcement, AssetId, ConsumerId, Incoming, Shard, StreamEntry, StreamId};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,6 +56,8 @@ pub(crate) struct Waiting {
     /// The asset's id in the engine.
     pub local: AssetId,
     pub reply: Reply,
+    /// A position of the meta log at which the consumer has its new configuration.
+    fence: Position,
     since: Time,
     ask_at: Time,
     /// The peers that have answered.
@@ -65,8 +68,17 @@ pub(crate) struct Waiting {
 struct BarrierRequest {
     account: String,
     stream: String,
-    consumer: String,
-    fingerprint: u64,
+    fact: Fact,
+}
+
+/// What a peer is asked to confirm.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Fact {
+    /// The stream's log has a fence at this position of the meta log, or later.
+    Fence { term: u64, index: u64 },
+    /// The running stream asks for the read consistency with this hash.
+    Consistency(u64),
 }
 
 /// The subjects on which a server gets questions and answers.
@@ -87,7 +99,7 @@ impl Confirmations {
     pub(crate) fn retry(
         &mut self,
         key: Key,
-        replicas: &Replicas,
+        replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> Option<Waiting> {
         if self.0.get_mut(&key)?.lacks_confirmation(key, replicas, cx) {
@@ -102,7 +114,7 @@ impl Confirmations {
         asset: &Asset,
         local: AssetId,
         reply: &Reply,
-        replicas: &Replicas,
+        replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let has_strong_reads = local.stream().is_some_and(|id| is_strong(id, cx.engine));
@@ -117,6 +129,7 @@ impl Confirmations {
             asset: asset.clone(),
             local,
             reply: reply.clone(),
+            fence: cx.meta.progress().begun,
             since: cx.time,
             ask_at: cx.time,
             confirmed: BTreeSet::new(),
@@ -149,7 +162,7 @@ impl Confirmations {
         &mut self,
         subject: &str,
         message: &Incoming,
-        replicas: &Replicas,
+        replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> Option<Waiting> {
         let last = subject.rsplit('.').next().unwrap_or_default();
@@ -161,10 +174,17 @@ impl Confirmations {
             return self.retry(key, replicas, cx);
         }
 
-        if let Ok(requested) = serde_json::from_slice::<BarrierRequest>(&message.payload)
-            && fingerprint(&requested.account, &requested.stream, &requested.consumer, cx)
-                == Some(requested.fingerprint)
-        {
+        let BarrierRequest { account, stream, fact } =
+            serde_json::from_slice(&message.payload).ok()?;
+        let stream = cx.engine.hosted(&account, &stream)?;
+        let is_true = match fact {
+            Fact::Fence { term, index } => {
+                let position = Position { term: Term(term), index: Index(index) };
+                replicas.stream_mut(replicas.group_id(stream)?)?.ensure_fence(position, cx)
+            }
+            Fact::Consistency(hash) => consistency(stream, cx.engine) == Some(hash),
+        };
+        if is_true {
             cx.send_response(&message.reply, b"");
         }
         None
@@ -176,50 +196,51 @@ impl Waiting {
     fn lacks_confirmation(
         &mut self,
         key: Key,
-        replicas: &Replicas,
+        replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        let Some(mut peers) = self.required_peers(replicas, cx) else { return true };
+        // A deleted asset and an unreplicated stream need no confirmation.
+        let Some(stream) = cx.engine.entry(self.local).map(StreamEntry::id) else { return false };
+        let Some(group) = replicas.group_id(stream) else { return false };
+
+        let (fact, mut peers) = if self.asset.consumer.is_some() {
+            let retention = cx.engine.stream(stream).map(|stream| stream.config().retention);
+            if retention != Some(RetentionPolicy::Interest)
+                || !cx.meta.assignments().has(&self.asset)
+                || !self.confirmed.is_empty()
+                || replicas.stream_mut(group).is_some_and(|it| it.ensure_fence(self.fence, cx))
+            {
+                return false;
+            }
+            let leader = cx.groups.raft(group).and_then(Raft::leader);
+            let Some(leader) = leader.filter(|leader| *leader != cx.own) else { return true };
+            (Fact::Fence { term: self.fence.term.0, index: self.fence.index.0 }, vec![leader])
+        } else if is_strong(stream, cx.engine)
+            && cx.time < self.since + MAX_FOLLOWER_WAIT
+            && let Some(hash) = consistency(stream, cx.engine)
+        {
+            let members = cx.groups.peers(group).iter().copied();
+            (Fact::Consistency(hash), members.filter(|peer| cx.has_extensions(*peer)).collect())
+        } else {
+            return false;
+        };
+
         peers.retain(|peer| {
             *peer != cx.own && !cx.nodes.is_go(*peer) && !self.confirmed.contains(peer)
         });
         if peers.is_empty() {
             return false;
         }
-
         if self.ask_at <= cx.time {
             self.ask_at = cx.time + MAX_ASK_INTERVAL.min(cx.time.saturating_sub(self.since) / 4);
-            self.ask(key, &peers, cx);
+            self.ask(key, fact, &peers, cx);
         }
         true
     }
 
-    /// Returns the peers that must know of the asset, or `None` while an interest stream has no
-    /// known leader. A deleted asset and an unreplicated stream need no peer.
-    fn required_peers(&self, replicas: &Replicas, cx: &ClusterContext<'_>) -> Option<Vec<PeerId>> {
-        let Some(entry) = cx.engine.entry(self.local) else { return Some(Vec::new()) };
-        let stream = entry.id();
-        let Some(group) = replicas.group_id(stream) else { return Some(Vec::new()) };
-
-        if self.asset.consumer.is_some() {
-            let retention = cx.engine.stream(stream).map(|stream| stream.config().retention);
-            if retention == Some(RetentionPolicy::Interest)
-                && cx.meta.assignments().has(&self.asset)
-            {
-                return cx.groups.raft(group).and_then(Raft::leader).map(|leader| vec![leader]);
-            }
-        } else if is_strong(stream, cx.engine) && cx.time < self.since + MAX_FOLLOWER_WAIT {
-            let members = cx.groups.peers(group).iter().copied();
-            return Some(members.filter(|peer| cx.has_extensions(*peer)).collect());
-        }
-        Some(Vec::new())
-    }
-
-    fn ask(&self, key: Key, peers: &[PeerId], cx: &mut ClusterContext<'_>) {
-        let Asset { account, stream, consumer } = self.asset.clone();
-        let consumer = consumer.unwrap_or_default();
-        let Some(fingerprint) = fingerprint(&account, &stream, &consumer, cx) else { return };
-        let question = json!(BarrierRequest { account, stream, consumer, fingerprint }).to_string();
+    fn ask(&self, key: Key, fact: Fact, peers: &[PeerId], cx: &mut ClusterContext<'_>) {
+        let Asset { account, stream, .. } = self.asset.clone();
+        let question = json!(BarrierRequest { account, stream, fact }).to_string();
         for peer in peers {
             let reply = format!("{PREFIX}{}.{}-{peer}", cx.own, key.0);
             cx.send_request(&format!("{PREFIX}{peer}.{ASK}"), &reply, question.as_bytes());
@@ -227,20 +248,10 @@ impl Waiting {
     }
 }
 
-/// A hash of what decides which messages an assigned consumer wants. Without a `name`: of the
-/// consistency that the running stream asks for.
-fn fingerprint(account: &str, stream: &str, name: &str, cx: &ClusterContext<'_>) -> Option<u64> {
-    if name.is_empty() {
-        let config = cx.engine.stream(cx.engine.hosted(account, stream)?)?.config();
-        return Some(xxh64(
-            config.metadata.get(READ_CONSISTENCY).unwrap_or_default().as_bytes(),
-            0,
-        ));
-    }
-    let assigned = cx.meta.assignments().consumer(account, stream, name)?;
-    let config = &assigned.consumer.config;
-    let facts = json!([assigned.created, config.filter_subject, *config.filter_subjects]);
-    Some(xxh64(facts.to_string().as_bytes(), 0))
+/// A hash of the read consistency that a running stream asks for.
+fn consistency(stream: StreamId, engine: &Shard) -> Option<u64> {
+    let setting = engine.stream(stream)?.config().metadata.get(READ_CONSISTENCY);
+    Some(xxh64(setting.unwrap_or_default().as_bytes(), 0))
 }
 
 #[cfg(test)]
@@ -286,8 +297,12 @@ mod tests {
         let late = (cluster.leading("") + 1) % 3;
         cluster.make_leader("S", late);
         cluster.seconds(2);
-        cluster.drop_messages("_meta_", Some(late));
+        create_without(cluster, late)
+    }
 
+    /// Sends the request for a consumer that the server `late` does not hear of.
+    fn create_without(cluster: &mut TestCluster, late: usize) -> usize {
+        cluster.drop_messages("_meta_", Some(late));
         let inbox = cluster.subscribe(0, "created");
         let config = json!({ "durable_name": "c", "ack_policy": "explicit" });
         let request = json!({ "stream_name": "S", "config": config });
@@ -295,22 +310,43 @@ mod tests {
         inbox
     }
 
-    /// The reply reported success after three seconds, or at once if the question had no receiver.
     #[test]
-    fn a_consumer_is_not_confirmed_until_the_leader_of_its_interest_stream_knows_it() {
-        for hidden_interest in [None, Some(super::PREFIX)] {
-            let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
-            cluster.hide_interest(hidden_interest);
-            let inbox = create_behind_the_leaders_back(&mut cluster);
-            cluster.seconds(12);
-            assert_eq!(cluster.take(inbox).len(), 0, "{hidden_interest:?}");
+    fn a_leader_that_has_not_heard_of_a_confirmed_consumer_keeps_its_messages() {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+        let inbox = create_behind_the_leaders_back(&mut cluster);
+        cluster.seconds(12);
+        assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
+        assert_eq!(cluster.send("s.a", "", "first")["seq"], 1);
 
-            cluster.drop_nothing();
-            cluster.seconds(3);
-            assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
-            assert_eq!(cluster.send("s.a", "", "first")["seq"], 1);
-            assert_eq!(cluster.consume("c", 1), ["first"]);
-        }
+        cluster.seconds(40);
+        cluster.drop_nothing();
+        cluster.seconds(3);
+        assert_eq!(cluster.consume("c", 1), ["first"]);
+    }
+
+    /// Only the leader was asked. Its successor purged the backlog, and dropped the next message.
+    #[test]
+    fn a_successor_that_has_not_heard_of_a_confirmed_consumer_keeps_its_messages() {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+        cluster.make_meta_leader(0);
+        cluster.make_leader("S", 0);
+        cluster.seconds(2);
+        let inbox = create_without(&mut cluster, 1);
+        cluster.seconds(12);
+        assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
+        assert_eq!(cluster.send("s.a", "", "first")["seq"], 1);
+
+        cluster.hand_over("S", 1);
+        assert_eq!(cluster.elected("S"), Some(1));
+        assert_eq!(cluster.send("s.a", "", "second")["seq"], 2);
+        cluster.seconds(2);
+        cluster.drop_nothing();
+        cluster.seconds(3);
+        assert_eq!(cluster.consume("c", 2), ["first", "second"]);
+
+        // The successor removes messages again.
+        cluster.seconds(2);
+        assert_eq!(cluster.content("S"), [""; 0]);
     }
 
     /// The reply came after three seconds. The leader then woke up, read the publishes before the

@@ -233,7 +233,7 @@ impl Assets {
                     let (asset, local) = (&group.asset, group.local);
                     replies.retain(|reply| {
                         reply.is_confirmed
-                            || !self.confirmations.hold(asset, local, reply, &self.replicas, cx)
+                            || !self.confirmations.hold(asset, local, reply, &mut self.replicas, cx)
                     });
                 }
                 continue;
@@ -269,7 +269,7 @@ impl Assets {
     /// Asks for the missing confirmations again, and sends the replies that no longer need one.
     pub(crate) fn retry_confirmations(&mut self, cx: &mut ClusterContext<'_>) {
         for key in self.confirmations.keys() {
-            if let Some(waiting) = self.confirmations.retry(key, &self.replicas, cx) {
+            if let Some(waiting) = self.confirmations.retry(key, &mut self.replicas, cx) {
                 self.end_confirmation(waiting, cx);
             }
         }
@@ -282,7 +282,9 @@ impl Assets {
         message: &Incoming,
         cx: &mut ClusterContext<'_>,
     ) {
-        if let Some(waiting) = self.confirmations.on_message(subject, message, &self.replicas, cx) {
+        if let Some(waiting) =
+            self.confirmations.on_message(subject, message, &mut self.replicas, cx)
+        {
             self.end_confirmation(waiting, cx);
         }
     }
@@ -294,7 +296,9 @@ impl Assets {
         reply: &Reply,
         cx: &mut ClusterContext<'_>,
     ) {
-        if reply.is_confirmed || !self.confirmations.hold(asset, local, reply, &self.replicas, cx) {
+        if reply.is_confirmed
+            || !self.confirmations.hold(asset, local, reply, &mut self.replicas, cx)
+        {
             self.announce(asset, local, reply, cx);
         }
     }

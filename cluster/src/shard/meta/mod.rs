@@ -40,7 +40,7 @@ use super::{ClusterContext, ClusterState, MetaCompaction, ServerShard};
 use crate::meta::op::Op;
 use crate::raft::Config;
 use crate::raft::storage::LogOptions;
-use crate::raft::types::{EntryKind, PeerId, Record};
+use crate::raft::types::{EntryKind, PeerId, Record, Snapshot};
 use jetstream::config::StorageType;
 use jetstream::metadata::Metadata;
 use jetstream::shard::{GroupId, Host, Level, StreamKey, Target};
@@ -121,12 +121,12 @@ impl ClusterState {
             GroupEvent::Opened(snapshot) => {
                 cx.meta.opened(cx.time);
                 if let Some(snapshot) = snapshot {
-                    self.restore(&snapshot.data, cx);
+                    self.restore(&snapshot, cx);
                 }
                 self.meta_opened(cx);
             }
             GroupEvent::Restore(snapshot) => {
-                self.restore(&snapshot.data, cx);
+                self.restore(&snapshot, cx);
                 cx.groups.applied(id, cx.time, cx.out);
                 // The snapshot may have replaced the entry that removed this server.
                 if cx.meta.is_member() && !snapshot.peers.peers.contains(&cx.own) {
@@ -183,10 +183,14 @@ impl ClusterState {
 
     /// Restores the assignments from a snapshot. An unreadable snapshot fails the meta group and
     /// removes no assets.
-    fn restore(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
-        self.meta_snapshots.restored(snapshot.len());
-        match cx.meta.restore(snapshot) {
-            Ok(changes) => cx.distribute(&changes, Origin::Log),
+    fn restore(&mut self, snapshot: &Snapshot, cx: &mut ClusterContext<'_>) {
+        self.meta_snapshots.restored(snapshot.data.len());
+        cx.meta.progress_mut().begun = snapshot.last;
+        match cx.meta.restore(&snapshot.data) {
+            Ok(changes) => {
+                cx.distribute(&changes, Origin::Log);
+                cx.meta.progress_mut().completed = snapshot.last;
+            }
             Err(error) => {
                 let text = format!("Error applying JetStream cluster entries: {error}");
                 cx.out.log(Level::Error, &text);
@@ -200,7 +204,9 @@ impl ClusterState {
             return;
         }
 
-        let is_own = cx.meta.begin_entry(record.entry.position().index);
+        let position = record.entry.position();
+        cx.meta.progress_mut().begun = position;
+        let is_own = cx.meta.begin_entry(position.index);
         for entry in &record.entry.entries {
             let peer = <[u8; 8]>::try_from(&*entry.data).ok().map(PeerId);
             match (entry.kind, peer) {
@@ -236,6 +242,7 @@ impl ClusterState {
         }
 
         cx.meta.end_entry();
+        cx.meta.progress_mut().completed = position;
         self.meta_snapshots.record_change(cx.time);
     }
 

@@ -13,7 +13,7 @@ use crate::meta::op::Op;
 use crate::meta::planner::consumer_replicas;
 use crate::meta::{Assignments, Change, Malformed};
 use crate::raft::Time;
-use crate::raft::types::{Index, PeerId, Term};
+use crate::raft::types::{Index, PeerId, Position, Term};
 use crate::shard::assets::changes::Origin;
 use crate::shard::groups::Groups;
 use jetstream::api::error::{ApiError, ErrorKind};
@@ -29,12 +29,22 @@ const AWAIT_CLOCK: Time = Time::from_secs(12);
 /// Requests are refused for lack of a leader only after the server has run this long.
 const LEADERLESS_AFTER: Time = Time::from_secs(10);
 
-/// The meta group as this server sees it. A stream shard has only the assignments.
+/// How much of the meta log a shard has. An entry may hold several changes.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct MetaProgress {
+    /// The shard has no change of a later entry.
+    pub begun: Position,
+    /// The shard has all changes up to this entry.
+    pub completed: Position,
+}
+
+/// The meta group as this server sees it. A stream shard has only the assignments and the progress.
 #[derive(Default)]
 pub(crate) struct Meta {
     /// The id of its RAFT group; on a stream shard 0, which no group has.
     id: GroupId,
     assignments: Assignments,
+    progress: MetaProgress,
     /// The assignments with the proposals in flight; only the leader has them.
     proposed: Option<Assignments>,
     /// The log entries of the proposals in flight.
@@ -71,6 +81,14 @@ impl Meta {
     /// The committed assignments.
     pub(crate) fn assignments(&self) -> &Assignments {
         &self.assignments
+    }
+
+    pub(crate) fn progress(&self) -> MetaProgress {
+        self.progress
+    }
+
+    pub(crate) fn progress_mut(&mut self) -> &mut MetaProgress {
+        &mut self.progress
     }
 
     /// The assignments including proposals in flight. New requests are validated against these.

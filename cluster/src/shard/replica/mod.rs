@@ -90,6 +90,8 @@ pub(crate) struct Worklists {
     repairs: RepairCounts,
     /// The value of [`checks::trusts_assignments`] that streams were last given.
     trusts_assignments: bool,
+    /// A replica has applied a fence, for which replies may wait.
+    has_new_fence: bool,
 }
 
 impl Worklists {
@@ -101,6 +103,11 @@ impl Worklists {
     /// Whether a replica waits for the write budget.
     pub(crate) fn awaits_budget(&self) -> bool {
         self.write_back.has_requests()
+    }
+
+    /// Whether a replica has applied a fence since the last call.
+    pub(crate) fn take_new_fence(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_fence)
     }
 
     pub(crate) fn repair_counts(&self) -> RepairCounts {

@@ -11,7 +11,7 @@ use super::absences::Absences;
 use super::catchup::CatchUp;
 use super::state::{Fault, Installation, Lead, Phase};
 use crate::entries::stream::{ClientRequest, Delete, Marker, Purge, StreamOp};
-use crate::raft::types::{Entry, EntryKind, Index, Record};
+use crate::raft::types::{Entry, EntryKind, Index, Position, Record, Term};
 use crate::raft::{State, Time};
 use crate::shard::api::request::audit_logged;
 use crate::shard::replica::digests::ReplicaDigest;
@@ -506,6 +506,10 @@ impl StreamReplica {
             }
             Marker::Compare { id: part, hash } => {
                 self.compare_digest(part, hash, cx);
+                EntryOutcome::Done
+            }
+            Marker::Fence { term, index } => {
+                self.apply_fence(Position { term: Term(term), index: Index(index) }, cx);
                 EntryOutcome::Done
             }
         }

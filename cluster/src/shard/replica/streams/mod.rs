@@ -12,6 +12,7 @@
 pub(super) mod absences;
 mod apply;
 pub(super) mod catchup;
+mod fence;
 mod power_loss;
 pub(super) mod read_failure;
 pub(crate) mod repair;
@@ -33,6 +34,7 @@ use crate::shard::groups::GroupEvent;
 use crate::shard::successors;
 use apply::Progress;
 use bytes::Bytes;
+use fence::Fences;
 use jetstream::config::{RetentionPolicy, StorageType};
 use jetstream::shard::{GroupId, Level, StreamEntry, StreamId, Target};
 use jetstream::store::age::AgeRule;
@@ -75,6 +77,7 @@ pub(crate) struct StreamReplica {
     progress: Progress,
     snapshot: PendingSnapshot,
     loss: LossRecovery,
+    fences: Fences,
     read_failure: Option<ReadFailure>,
     /// The end of [`NEW_FOR`].
     new_until: Time,
@@ -237,10 +240,7 @@ impl StreamReplica {
         let stream = self.stream;
         match event {
             GroupEvent::Opened(snapshot) => {
-                // A log that has failed is opened again.
-                if matches!(self.phase, Phase::Opening) {
-                    self.phase.enter(Phase::Applying);
-                }
+                self.phase.enter(Phase::Applying);
                 self.progress.replayed_through =
                     cx.groups.raft(self.id).map(|raft| raft.last().index).unwrap_or_default();
                 self.prepare_for_loss(cx);
@@ -252,6 +252,7 @@ impl StreamReplica {
             }
             GroupEvent::Restore(snapshot) => {
                 self.loss.log_replaced();
+                self.fences.log_replaced(cx.time);
                 self.restore(&snapshot.data, cx);
             }
             GroupEvent::Leads(term) => {
@@ -422,6 +423,7 @@ impl StreamReplica {
             && self.is_up_to_date(cx)
             && !self.loss.is_pending()
             && self.read_failure.is_none()
+            && !cx.engine.stream(self.stream).is_some_and(|it| self.is_behind_fence(it, cx))
             && self.fault == Fault::None
     }
 
@@ -484,6 +486,7 @@ impl StreamReplica {
             let hosted = cx.engine.entry(self.stream).map_or(0, |it| it.consumers().public_count());
             assigned.is_some_and(|assigned| assigned.consumers.len() <= hosted)
                 && !cx.changes.is_blocked(&self.account, &self.name)
+                && !self.is_behind_fence(stream, cx)
         };
 
         let lacks_space = cx.nodes.needs_full_server(cx.groups.peers(self.id));

@@ -587,7 +587,10 @@ mod tests {
     fn what_a_peer_had_yet_to_fetch_counts_only_until_it_is_asked_again() {
         let [fetching, other] = ["a", "b"].map(peer_id);
         let mut repair = Repair::default();
-        repair.unfetched.insert(fetching, Unfetched { first: 1, last: 9, expires: Time::MAX });
+        repair.unfetched.insert(
+            fetching,
+            Unfetched { first: 1, last: 9, misses_files: false, expires: Time::MAX },
+        );
         repair.ask(Some(other));
         assert!(repair.lacks(fetching, 5));
         repair.ask(Some(fetching));

@@ -1,0 +1,87 @@
+//! The log of an interest stream says which consumers its leader must know.
+//!
+//! The leader drops and removes the messages that no consumer wants, but consumers are created in
+//! the meta group's log, and any server may be behind in that log without knowing it. So a consumer
+//! is [confirmed](crate::shard::assets::consumer_barrier) only when the stream's log has a
+//! [`Marker::Fence`] with a position of the meta log at which the consumer exists.
+//!
+//! Invariant: a replica that has seen a fence keeps every message until its shard has the
+//! assignments of that position. Every later leader applies the fence before it serves.
+
+use super::StreamReplica;
+use crate::entries::stream::{Marker, StreamOp};
+use crate::raft::Time;
+use crate::raft::types::Position;
+use crate::shard::ClusterContext;
+use jetstream::config::RetentionPolicy;
+use jetstream::stream::Stream;
+
+/// A server that agrees with a meta leader this long after a fence, and has still not reached the
+/// fence, has another meta log: the cluster was set up anew around the stream's log.
+const LAPSES_AFTER: Time = Time::from_secs(30);
+/// A snapshot may have replaced fences. Within so many heartbeats, the server either gets their
+/// assignments or notices that it is behind.
+const HEARTBEATS_AFTER_SNAPSHOT: u32 = 3;
+/// A leader repeats a fence that is not committed, because a transfer of leadership refuses
+/// proposals even if the transfer then fails.
+const REPEAT_AFTER: Time = Time::from_secs(1);
+
+/// The fences of one replica; see the module.
+#[derive(Default)]
+pub(super) struct Fences {
+    /// The highest fence that the replica has proposed or applied, and when.
+    seen: (Position, Time),
+    /// The highest fence that the replica has applied.
+    applied: Position,
+    /// When a leader's snapshot last replaced entries that the replica had not applied.
+    skipped_at: Option<Time>,
+}
+
+impl Fences {
+    /// Records that a leader's snapshot has come.
+    pub(super) fn log_replaced(&mut self, now: Time) {
+        self.skipped_at = Some(now);
+    }
+}
+
+impl StreamReplica {
+    /// Returns whether the log has a committed fence at or after `position`. If not, the leader
+    /// proposes the fence.
+    pub(crate) fn ensure_fence(&mut self, position: Position, cx: &mut ClusterContext<'_>) -> bool {
+        if self.fences.applied >= position {
+            return true;
+        }
+
+        let (seen, seen_at) = self.fences.seen;
+        if self.leads() && (seen < position || seen_at + REPEAT_AFTER <= cx.time) {
+            // The followers may apply the fence, and confirm the consumer, before the leader does.
+            let Position { term, index } = seen.max(position);
+            self.fences.seen = (Position { term, index }, cx.time);
+            self.update_status(cx);
+            let fence = Marker::Fence { term: term.0, index: index.0 };
+            self.propose(Some(StreamOp::Marker(fence)), cx);
+        }
+        false
+    }
+
+    pub(super) fn apply_fence(&mut self, position: Position, cx: &mut ClusterContext<'_>) {
+        self.fences.applied = self.fences.applied.max(position);
+        cx.work.has_new_fence = true;
+        if self.fences.seen.0 < position {
+            self.fences.seen = (position, cx.time);
+            self.update_status(cx);
+        }
+    }
+
+    /// Whether the shard may lack a consumer of `stream` that a client has been told of.
+    pub(super) fn is_behind_fence(&self, stream: &Stream, cx: &ClusterContext<'_>) -> bool {
+        let is_unconfirmed = |until| self.progress.confirmed_at < Some(until);
+        let (seen, seen_at) = self.fences.seen;
+        let is_behind =
+            cx.meta.progress().completed < seen && is_unconfirmed(seen_at + LAPSES_AFTER);
+
+        let wait = HEARTBEATS_AFTER_SNAPSHOT * cx.settings.raft.heartbeat;
+        let may_have_skipped = self.fences.skipped_at.is_some_and(|at| is_unconfirmed(at + wait));
+        stream.config().retention == RetentionPolicy::Interest && (is_behind || may_have_skipped)
+    }
+}
