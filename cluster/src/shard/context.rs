@@ -1,7 +1,8 @@
-//! The services that the parts of a clustered shard work with.
+//! The services that all parts of a clustered shard use.
 //!
-//! Invariant: they lead to no replica, asset or request. A part that needs another part gets it as
-//! an argument, so its signatures show what it can change.
+//! Invariant: the services give no access to the cluster's replicas, assets or requests. A part
+//! that needs another part gets it as an argument, so a function's signature shows what the
+//! function can change.
 
 use super::assets::changes::{ChangeQueue, Origin};
 use super::exchange::{Shards, Shared};
@@ -35,7 +36,8 @@ use jetstream::util::time::Timestamp;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The owner of the services, between calls from the driver.
+/// Owns the services between calls from the driver. During a call, a [`ClusterContext`] borrows
+/// them.
 pub(crate) struct Services {
     pub settings: Settings,
     pub own: PeerId,
@@ -105,7 +107,7 @@ impl Services {
     }
 }
 
-/// The services and the engine, during one call from the driver.
+/// Borrows the services and the engine for the duration of one call from the driver.
 pub(crate) struct ClusterContext<'a> {
     pub engine: &'a mut Shard,
     pub now: Timestamp,
@@ -127,7 +129,7 @@ pub(crate) struct ClusterContext<'a> {
 }
 
 impl ClusterContext<'_> {
-    /// As [`Shard::with_stream`].
+    /// Runs `f` on a stream's entry, like [`Shard::with_stream`].
     pub(crate) fn with_stream<R>(
         &mut self,
         id: impl Into<AssetId>,
@@ -136,7 +138,8 @@ impl ClusterContext<'_> {
         self.engine.with_stream(id, self.now, self.out, f)
     }
 
-    /// Runs a fallible call on a stream's entry. A stream that is gone counts as closed.
+    /// Runs a fallible call on a stream's entry. Fails with `StoreError::Closed` if the stream no
+    /// longer exists.
     pub(crate) fn try_with_stream<T>(
         &mut self,
         id: impl Into<AssetId>,
@@ -145,19 +148,19 @@ impl ClusterContext<'_> {
         self.with_stream(id, f).ok_or(StoreError::Closed)?
     }
 
-    /// As [`Shard::context`].
+    /// Returns the engine's context, like [`Shard::context`].
     pub(crate) fn engine_context(&mut self) -> ShardContext<'_> {
         self.engine.context(self.now, self.out)
     }
 
-    /// Runs the planner on the assignments as they are with all proposals in flight.
+    /// Runs the planner on the planned assignments, which include all proposals in flight.
     pub(crate) fn plan<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>, &Assignments) -> T) -> T {
         let loads = self.meta.planned().loads(self.settings.rules.max_ha_assets > 0);
         self.plan_with(&loads, plan)
     }
 
-    /// Runs the planner for a consumer, whose placement looks at the load of servers only if
-    /// `max_ha_assets` is set.
+    /// Runs the planner for a consumer. The placement of a consumer considers the load of servers
+    /// only if `max_ha_assets` is set.
     pub(crate) fn plan_without_loads<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>) -> T) -> T {
         if self.settings.rules.max_ha_assets > 0 {
             return self.plan(|planner, _| plan(planner));
@@ -177,7 +180,8 @@ impl ClusterContext<'_> {
         plan(&mut Planner { choice, random: self.random }, self.meta.planned())
     }
 
-    /// Queues a stream and its consumers as they are assigned now.
+    /// Queues the current assignments of a stream and its consumers to be carried out again.
+    /// Without a `name`, does so for all streams of the account on this shard.
     pub(crate) fn requeue(&mut self, account: &str, name: Option<&str>) {
         let assignments = self.meta.assignments();
         let origin =
@@ -190,13 +194,13 @@ impl ClusterContext<'_> {
         self.changes.extend(changes, origin);
     }
 
-    /// Proposes a change to the assignments. On a follower it does nothing, and the client gets no
-    /// reply.
+    /// Proposes a change to the assignments. Does nothing on a follower, in which case the client
+    /// gets no reply.
     pub(crate) fn propose(&mut self, op: Op) {
         self.propose_ops(vec![op]);
     }
 
-    /// Proposes changes that are applied in this order.
+    /// Proposes several changes to the assignments, which are applied in the given order.
     pub(crate) fn propose_ops(&mut self, mut ops: Vec<Op>) {
         let (Some(term), id) = (self.meta.term(), self.meta.id()) else { return };
         ops.iter_mut().for_each(|op| op.date_desired_state(self.now.to_date_time()));
@@ -213,14 +217,15 @@ impl ClusterContext<'_> {
         self.meta.record_proposals(ops, (before + 1..=last(self.groups)).map(Index));
     }
 
-    /// Has a stream report a loss or a difference as a problem.
+    /// Records data loss or a difference between replicas, which the stream then reports as a
+    /// problem.
     pub(crate) fn record_damage(&mut self, id: StreamId, kind: problem::Kind, cause: String) {
         if let Some(stream) = self.engine.replica(id) {
             stream.record_damage(kind, cause);
         }
     }
 
-    /// Reports operations that validation has let through although servers could not apply them.
+    /// Logs and rejects operations that passed validation although servers could not apply them.
     fn refuse_proposal(&mut self, ops: &[Op], error: &Malformed) {
         self.out.log(
             Level::Error,
@@ -234,7 +239,8 @@ impl ClusterContext<'_> {
         }
     }
 
-    /// Sends a change to the meta leader to propose. The proposal is lost if the leader changes.
+    /// Sends a change to the meta leader, which proposes it. The proposal is lost if the leader
+    /// changes.
     pub(crate) fn forward_proposal(&mut self, op: Op) {
         if self.meta.leads() {
             return self.propose(op);
@@ -242,7 +248,8 @@ impl ClusterContext<'_> {
         self.out.send_system(&format!("$NRG.P.{}", meta::NAME), &op.encode());
     }
 
-    /// Asks the meta leader to delete an inactive consumer, which repeats that if it stays unused.
+    /// Asks the meta leader to delete an inactive consumer. The consumer repeats the request if it
+    /// stays unused.
     pub(crate) fn request_deletion(&mut self, id: ConsumerId) {
         let Some((entry, consumer)) = self.engine.entry(id).zip(self.engine.consumer(id)) else {
             return;
@@ -250,7 +257,7 @@ impl ClusterContext<'_> {
         let stream = entry.key();
         let found =
             self.meta.assignments().consumer(&stream.account, &stream.name, consumer.name());
-        // A newer consumer of that name may be assigned, and not run yet.
+        // A newer consumer with the same name may be assigned but not running yet.
         if let Some(found) = found.filter(|it| it.created.to_timestamp() == consumer.created()) {
             let mut assignment = (**found).clone();
             assignment.reply.clear();
@@ -266,43 +273,45 @@ impl ClusterContext<'_> {
         }
     }
 
-    /// The members of the meta group.
+    /// Returns the members of the meta group.
     pub(crate) fn meta_members(&self) -> &[PeerId] {
         self.shards.meta_members(self.meta, self.groups)
     }
 
-    /// Whether this server started after an asset was `created`.
+    /// Returns whether this server started after `created`, the creation time of an asset.
     pub(crate) fn started_after(&self, created: Timestamp) -> bool {
         let leader = self.shards.view().leader.filter(|leader| *leader != self.own);
         let start = StartTime { since: self.since, uptime: self.time, nodes: self.nodes, leader };
         start.is_after(created)
     }
 
-    /// Whether a peer is reachable, speaks our protocol, and has said that its JetStream runs.
+    /// Returns whether a peer is reachable, speaks our peer protocol, and has reported that its
+    /// JetStream is running.
     pub(crate) fn has_extensions(&self, peer: PeerId) -> bool {
         self.nodes.get(peer).is_some_and(|node| {
             node.is_reachable && node.is_ours() && (node.room.is_some() || peer == self.own)
         })
     }
 
-    /// The directory of the RAFT logs.
+    /// Returns the directory of the RAFT logs.
     pub(crate) fn logs_dir(&self) -> PathBuf {
         self.settings.logs_dir(self.engine)
     }
 
-    /// The directory of a group's log. The name may come from a peer.
+    /// Returns the directory of a group's log. The group name is escaped, because it may come from
+    /// a peer.
     pub(crate) fn log_dir(&self, group: &str) -> PathBuf {
         self.logs_dir().join(FileName::of(group))
     }
 
-    /// Sends a request in the system account. Returns whether anybody receives it.
+    /// Sends a request in the system account. Returns whether any subscriber receives the request.
     pub(crate) fn send_request(&mut self, subject: &str, reply: &str, payload: &[u8]) -> bool {
         let message = Outgoing::request(subject, reply, payload);
         self.out.send(&self.settings.system_account, ClientId::API, message)
     }
 
-    /// Calls the RAFT engine of a group with the present time, and carries out what follows.
-    /// `None` if the group is not open.
+    /// Calls the RAFT engine of a group with the current time, and carries out the resulting
+    /// effects. Returns `None` if the group is not open.
     pub(crate) fn with_raft<T>(
         &mut self,
         id: GroupId,
@@ -311,7 +320,8 @@ impl ClusterContext<'_> {
         self.groups.call(id, self.time, self.out, |raft, effects| call(raft, self.time, effects))
     }
 
-    /// Steps down as the leader of a group. Does nothing to a follower.
+    /// Steps down as the leader of a group, in favour of `successor` or else the best-ranked
+    /// member. Does nothing on a follower.
     pub(crate) fn step_down(&mut self, id: GroupId, successor: Option<PeerId>) {
         let best = || successors::rank(id, None, |_| false, self).first().map(|it| it.peer);
         let successor = successor.or_else(best);

@@ -1,7 +1,7 @@
-//! Passes the messages of the system account and the periodic work to the parts of a shard that
-//! follow from the meta group's assignments.
+//! Dispatches system account messages and periodic work to the parts of a shard that act on the
+//! meta group's assignments.
 //!
-//! Invariant: however often the shard ticks, that work runs at most once in [`TICK`].
+//! Invariant: however often the shard ticks, the periodic work runs at most once per [`TICK`].
 
 use super::api::{consumer, interest_barrier, passed_requests};
 use super::assets::{consumer_barrier, migration, restore, watchers};
@@ -18,11 +18,11 @@ use jetstream::shard::Incoming;
 
 /// Interval of the periodic checks.
 const TICK: Time = Time::from_millis(250);
-/// How often waiting requests and changes check whether their account or stream is ready, and
-/// catch-ups whether another shard has made room in the write budget.
+/// How often waiting requests and changes check whether their account or stream is ready, and how
+/// often catch-ups check whether another shard has made room in the write budget.
 const RETRY: Time = Time::from_millis(10);
 
-/// When the periodic checks and the retries are due.
+/// Tracks when the periodic checks and the retries are due.
 #[derive(Default)]
 pub(super) struct Timers {
     next_tick: Time,
@@ -30,7 +30,8 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Returns when the next check is due. `waits` says that something waits to be retried.
+    /// Returns the time of the next check. Pass `true` for `waits` if any work is waiting for a
+    /// retry.
     pub(super) fn deadline(&self, waits: bool) -> Time {
         if waits { self.next_tick.min(self.last_retry + RETRY) } else { self.next_tick }
     }
@@ -52,14 +53,15 @@ impl Timers {
     }
 }
 
-/// A stream, or one of its consumers.
+/// Builds the name of a stream or, if `consumer` is given, of one of the stream's consumers.
 pub(super) fn asset(account: &str, stream: &str, consumer: Option<&str>) -> Asset {
     let (account, stream) = (account.to_owned(), stream.to_owned());
     Asset { account, stream, consumer: consumer.map(str::to_owned) }
 }
 
 impl ClusterState {
-    /// Handles a message in the system account; `false` if its subject belongs to another module.
+    /// Handles a message in the system account. Returns `false` if the subject belongs to another
+    /// module.
     pub(super) fn control_message(
         &mut self,
         subject: &str,
@@ -109,7 +111,7 @@ impl ClusterState {
         true
     }
 
-    /// Handles what another server asks of the meta leader, or reports to it.
+    /// Handles a request or report that another server sends to the meta leader.
     fn assignment_message(
         &mut self,
         subject: &str,
@@ -139,7 +141,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// The subjects of the system account that [`ClusterState::control_message`] handles.
+    /// Returns the system account subjects that [`ClusterState::control_message`] handles.
     pub(super) fn control_subjects(&self, cx: &ClusterContext<'_>) -> Vec<String> {
         let migrations = self.assets.migrations();
         if !cx.shards.is_meta_shard() {
@@ -161,12 +163,12 @@ impl ClusterState {
         [&events[..], &others].concat()
     }
 
-    /// Whether this shard is looking for orphans, or changing which groups it may lead.
+    /// Returns whether this shard is looking for orphans, or is changing which groups it may lead.
     pub(super) fn is_settling(&self) -> bool {
         self.hosting.orphans().is_checking() || self.leadership.has_work()
     }
 
-    /// Follows up on what the groups have applied. Cheap when nothing has happened.
+    /// Acts on the entries that the groups have applied. The call is cheap if nothing has changed.
     pub(super) fn run_control(&mut self, cx: &mut ClusterContext<'_>) {
         self.check_recovered(cx);
         self.reconciler.run_tasks(cx);

@@ -1,17 +1,17 @@
-//! How the shards of a clustered server share the work.
+//! Divides the work of a clustered server among its shards, and passes commands between them.
 //!
 //! The **meta shard**, number 0, runs the meta group and holds no streams. It receives all API
-//! requests, and knows the other servers. The **stream shards** run the streams and consumers that
-//! hash to them, with their RAFT groups. A replicated message therefore touches one shard on each
-//! server, and no stream delays the meta group.
+//! requests and keeps track of the other servers. Each **stream shard** runs the streams and
+//! consumers that hash to it, with their RAFT groups. A replicated message therefore touches one
+//! shard on each server, and no stream delays the meta group.
 //!
-//! A stream shard has a copy of what it needs from the meta shard: the assignments of all streams
-//! and of its own consumers, the known servers, and a [`MetaView`]. The meta shard keeps these
-//! copies current with [`ShardCommand`]s, which arrive in the order in which they were given.
+//! A stream shard has a copy of the state that it needs from the meta shard: the assignments of all
+//! streams and of its own consumers, the known servers, and a [`MetaView`]. The meta shard keeps
+//! these copies current with [`ShardCommand`]s, which arrive in the order in which they were sent.
 //! Requests travel as ordinary messages ([`ClusterContext::forward`]).
 //!
-//! Invariant: a stream shard gets the meta group's state before the changes that were applied in
-//! it.
+//! Invariant: a stream shard receives a state of the meta group before it receives the assignment
+//! changes that were applied in that state.
 
 use super::api::request::Request;
 use super::assets::changes::Origin;
@@ -35,58 +35,60 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// The number of the meta shard.
 pub(super) const META_SHARD: usize = 0;
-/// The bytes of one account's requests that may wait for a shard. Forwarding does not pause their
-/// client, so they must stay below the size at which the shard's inbox pauses the publishers of all
-/// accounts.
+/// The maximum size of one account's forwarded requests that may wait for a shard. Forwarding does
+/// not pause the requesting client, so the limit must stay below the size at which the shard's
+/// inbox pauses the publishers of all accounts.
 const MAX_FORWARDED_BYTES: usize = 4 << 20;
 
-/// What one shard asks another to do. The driver gives it to [`ServerShard::carry_out`] of the
-/// receiver, in order, and before any message that arrived after it.
+/// A command from one shard to another. The driver passes commands to [`ServerShard::carry_out`] of
+/// the receiving shard in order, and before any message that arrived after the command.
 pub struct ShardCommand(Box<Action>);
 
 type Action = dyn FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send;
 
-/// The state that all shards of a clustered server share. No message touches it.
+/// The state that all shards of a clustered server share. The path of an ordinary message does not
+/// touch this state.
 pub struct Shared {
-    /// The RAFT groups of streams and consumers.
+    /// The number of RAFT groups of streams and consumers.
     pub(super) groups: Total,
-    /// The catch-ups that this server serves.
+    /// The number of catch-ups that this server serves.
     pub(super) catch_ups: Total,
-    /// This server's replicas that fetch messages.
+    /// The number of this server's replicas that are fetching messages.
     pub(super) refills: Total,
-    /// The shards whose writes the disk refuses.
+    /// The number of shards that cannot write to the disk.
     pub(super) unwritable: Total,
-    /// By shard: the streams of which this server cannot read a block.
+    /// The streams in which this server cannot read a block, by shard.
     pub(super) unreadable: Mutex<BTreeMap<usize, Vec<UnreadableStream>>>,
-    /// The shards that have carried out the assignments which they got at the start.
+    /// The number of shards that have carried out the assignments they received at startup.
     pub(super) started: Total,
-    /// The free bytes of the disk at the meta shard's last check; the maximum if unknown.
+    /// The free disk space in bytes at the meta shard's last check, or `u64::MAX` if unknown.
     pub(super) free_disk_bytes: AtomicU64,
     pub(super) write_budget: Arc<WriteBudget>,
     pub(super) windows: Arc<SharedWindows>,
     pub(super) forwarded: Forwarded,
-    /// By shard and peer: how many more of the groups that both servers are in this one leads.
+    /// By shard and peer: how many more groups this server leads than the peer does, counting only
+    /// groups of which both are members.
     pub(super) surplus_leaders: Mutex<BTreeMap<usize, BTreeMap<PeerId, i64>>>,
 }
 
-/// A number to which each shard contributes its own part.
+/// A server-wide sum to which each shard contributes its own part.
 pub(crate) struct Total(Box<[AtomicUsize]>);
 
-/// The bytes of forwarded requests that wait, by receiving shard and account.
+/// The size in bytes of the waiting forwarded requests, by receiving shard and account.
 #[derive(Default)]
 pub(crate) struct Forwarded(Mutex<BTreeMap<(usize, String), usize>>);
 
-/// The meta group, as far as stream shards need to know it.
+/// The state of the meta group that stream shards need to know.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct MetaView {
     pub leader: Option<PeerId>,
     pub members: Vec<PeerId>,
-    /// This server is the leader, and ready to serve.
+    /// Whether this server is the meta leader and is ready to serve.
     pub is_led_here: bool,
-    /// See [`Meta::is_leaderless`].
+    /// Whether the meta group is leaderless, as [`Meta::is_leaderless`] defines it.
     pub is_leaderless: bool,
-    /// This server has applied every assignment that a client may have been told of. Without a
-    /// leader there are no new ones.
+    /// Whether this server has applied every assignment that a client may know about. Also true
+    /// while there is no meta leader, because no new assignments can be made then.
     pub is_current: bool,
 }
 
@@ -96,9 +98,10 @@ pub(crate) struct Shards {
     shared: Arc<Shared>,
     /// Commands that the driver has not taken yet, with the numbers of their receivers.
     outbox: Vec<(usize, ShardCommand)>,
-    /// Followed by a shard's number: the subject on which it receives forwarded requests.
+    /// The prefix of the subjects on which shards receive forwarded requests. The shard's number
+    /// follows the prefix.
     prefix: String,
-    /// What the meta shard has last told the stream shards.
+    /// The state that the meta shard last sent to the stream shards.
     view: MetaView,
     reported_nodes: Nodes,
     reported_progress: MetaProgress,
@@ -107,7 +110,7 @@ pub(crate) struct Shards {
 }
 
 impl Shared {
-    /// The state for a server with that many shards.
+    /// Creates the shared state for a server with the given number of shards.
     pub fn new(shards: usize) -> Arc<Shared> {
         let total = || Total((0..shards).map(|_| AtomicUsize::new(0)).collect());
         Arc::new(Shared {
@@ -125,7 +128,7 @@ impl Shared {
         })
     }
 
-    /// The RAFT groups of this server, the meta group included.
+    /// Returns the number of RAFT groups on this server, including the meta group.
     pub(super) fn ha_assets(&self) -> usize {
         1 + self.groups.get()
     }
@@ -136,7 +139,8 @@ impl Total {
         self.0.iter().map(|part| part.load(Ordering::Relaxed)).sum()
     }
 
-    /// Sets a shard's part. The parts share a cache line, so an unchanged one is not written.
+    /// Sets a shard's part of the sum. The parts share a cache line, so an unchanged value is not
+    /// written.
     pub(super) fn set(&self, shard: usize, value: usize) {
         if let Some(part) = self.0.get(shard).filter(|part| part.load(Ordering::Relaxed) != value) {
             part.store(value, Ordering::Relaxed);
@@ -145,7 +149,8 @@ impl Total {
 }
 
 impl Forwarded {
-    /// Counts a request, unless its account is at the limit. Returns whether it was counted.
+    /// Counts a request, unless its account is at the limit. Returns whether the request was
+    /// counted.
     fn add(&self, shard: usize, request: &Request<'_>) -> bool {
         let mut all = self.0.lock();
         let bytes = all.entry((shard, request.account.clone())).or_default();
@@ -185,7 +190,7 @@ impl Shards {
         }
     }
 
-    /// The subject on which a shard receives forwarded requests.
+    /// Returns the subject on which a shard receives forwarded requests.
     pub(crate) fn subject(&self, shard: usize) -> String {
         format!("{}{shard}", self.prefix)
     }
@@ -195,7 +200,7 @@ impl Shards {
         self.shard.index == META_SHARD
     }
 
-    /// Has another shard run `command`.
+    /// Queues `command` to run on another shard.
     pub(crate) fn command(
         &mut self,
         shard: usize,
@@ -204,7 +209,7 @@ impl Shards {
         self.outbox.push((shard, ShardCommand(Box::new(command))));
     }
 
-    /// Has every stream shard run `command`.
+    /// Queues `command` to run on every stream shard.
     pub(crate) fn command_all(
         &mut self,
         command: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Clone + Send + 'static,
@@ -216,12 +221,12 @@ impl Shards {
         &self.shared
     }
 
-    /// What the meta shard has last told the stream shards.
+    /// Returns the meta group state that the meta shard last sent to the stream shards.
     pub(crate) fn view(&self) -> &MetaView {
         &self.view
     }
 
-    /// The members of the meta group.
+    /// Returns the members of the meta group.
     pub(crate) fn meta_members<'a>(&'a self, meta: &Meta, groups: &'a Groups) -> &'a [PeerId] {
         if !self.is_meta_shard() {
             return &self.view.members;
@@ -229,8 +234,8 @@ impl Shards {
         groups.raft(meta.id()).map_or(&[], |raft| &raft.members().peers)
     }
 
-    /// Why this server has left the cluster's JetStream, if it has. It still relays the requests of
-    /// its clients.
+    /// Returns the reason why this server has left the cluster's JetStream, or `None` if it has not
+    /// left. A server that has left still relays the requests of its clients.
     pub(crate) fn disabled_reason(&self) -> Option<&str> {
         self.disabled.as_deref()
     }
@@ -253,7 +258,7 @@ impl ServerShard {
         outbox.map(std::mem::take).unwrap_or_default()
     }
 
-    /// Carries out the command of another shard.
+    /// Carries out a command from another shard.
     pub fn carry_out(&mut self, command: ShardCommand, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             (command.0)(cluster, &mut cx);
@@ -263,7 +268,8 @@ impl ServerShard {
 }
 
 impl ClusterContext<'_> {
-    /// Passes a request to another shard, or drops it if too many of its account wait there.
+    /// Passes a request to another shard. Drops the request if its account has reached the limit of
+    /// waiting requests on that shard.
     pub(super) fn forward(&mut self, shard: usize, request: &Request<'_>) {
         let waiting = &self.shards.shared.forwarded;
         if !waiting.add(shard, request) {
@@ -283,8 +289,8 @@ impl ClusterContext<'_> {
         }
     }
 
-    /// Tells the stream shards of changes to the meta group and to the known servers. Runs on the
-    /// meta shard.
+    /// Notifies the stream shards of changes to the meta group and to the known servers. Runs on
+    /// the meta shard.
     pub(super) fn share_meta_state(&mut self) {
         if self.shards.reported_nodes != *self.nodes {
             self.shards.reported_nodes.clone_from(self.nodes);
@@ -293,7 +299,8 @@ impl ClusterContext<'_> {
             self.shards.command_all(move |state, cx| {
                 let has_filled = |(peer, _)| nodes.is_full(peer) && !cx.nodes.is_full(peer);
                 if nodes.iter().any(has_filled) {
-                    // Publishers could use up the reserve before the next check.
+                    // Check now, because publishers could use up the disk reserve before the next
+                    // periodic check.
                     state.assets.replicas().check_led_streams(cx);
                 }
                 cx.take_nodes(nodes);
@@ -322,15 +329,16 @@ impl ClusterContext<'_> {
         }
     }
 
-    /// Sends changes of the assignments to the stream shards, which carry out those of their own
-    /// streams. Runs on the meta shard. Changes that do not come from the log are complete: they
-    /// replace what the shards know.
+    /// Sends assignment changes to the stream shards, each of which carries out the changes to its
+    /// own streams. Runs on the meta shard. If `origin` is not the log, `changes` is the complete
+    /// state and replaces the shards' copy of the assignments.
     pub(super) fn distribute(&mut self, changes: &[Change], origin: Origin) {
         if changes.is_empty() && origin == Origin::Log {
             return;
         }
 
-        // Who answers for a change depends on who leads and who is online at that moment.
+        // Which server replies for a change depends on the current leader and on which servers are
+        // online.
         self.share_meta_state();
         let mut parts = vec![Vec::new(); self.shard.count];
         for change in changes {

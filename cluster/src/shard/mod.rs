@@ -1,25 +1,26 @@
-//! JetStream of one server, alone or in a cluster.
+//! JetStream on one server, standalone or in a cluster.
 //!
-//! [`ServerShard`] wraps one shard's [`Shard`] engine, and is driven the same way. In a cluster it
-//! connects that engine to the other servers: the meta group decides which streams and consumers
-//! exist and which servers host them, and this server runs those assigned to it.
+//! [`ServerShard`] wraps the [`Shard`] engine of one shard, and is driven in the same way as the
+//! engine. In a cluster, the wrapper connects the engine to the other servers: the meta group
+//! decides which streams and consumers exist and which servers host them, and each server runs the
+//! streams and consumers that are assigned to it.
 //!
-//! [`ClusterState`] owns the parts, and decides which of them works when:
+//! [`ClusterState`] owns the following parts, and decides when each part runs:
 //!
 //! - [`api`]: the [`Router`] picks the server and the shard that serve a request;
-//! - [`meta`]: the meta group, the other servers, and the leader's [`Reconciler`];
+//! - [`meta`]: the meta group, the other servers, and the meta leader's [`Reconciler`];
 //! - [`assets`]: [`Hosting`] carries out assignments on the [`Assets`] of a shard;
-//! - [`replica`]: their replicas propose, apply, compact, catch up and repair;
+//! - [`replica`]: the replicas of the assets propose, apply, compact, catch up and repair;
 //! - [`monitor`]: health, reports and advisories.
 //!
-//! They share the services of [`context`], among them the RAFT [`groups`] and the [`exchange`] with
-//! the other shards.
+//! The parts share the services in [`context`], which include the RAFT [`groups`] and the
+//! [`exchange`] of commands with the other shards.
 //!
-//! Servers communicate only by NATS messages. Nothing here has a thread or a socket: a whole
-//! cluster runs in one test.
+//! Servers communicate only by NATS messages. This module has no threads or sockets, so a whole
+//! cluster can run in a single test.
 //!
-//! Invariant: a server without a cluster block has no [`ClusterState`], and every call goes
-//! straight to its engine.
+//! Invariant: a server without a `cluster` block in its configuration has no [`ClusterState`], and
+//! every call goes directly to the engine.
 
 mod api;
 pub(crate) mod assets;
@@ -89,13 +90,14 @@ pub use replica::streams::repair::RepairCounts;
 pub use settings::Settings;
 use std::sync::Arc;
 
-/// One shard of a server's JetStream. See the module.
+/// One shard of a server's JetStream: the [`Shard`] engine and, in a cluster, the state that
+/// connects the engine to the other servers.
 pub struct ServerShard {
     engine: Shard,
     cluster: Option<Box<Cluster>>,
 }
 
-/// What a shard of a clustered server keeps besides its engine.
+/// The state that a shard of a clustered server keeps in addition to its engine.
 struct Cluster {
     state: ClusterState,
     services: Services,
@@ -107,23 +109,23 @@ impl Cluster {
     }
 }
 
-/// The parts of a clustered shard. This type only decides which part gets a message, an event or a
-/// turn, and in which order; no part knows it, except through a [`ShardCommand`].
+/// Owns the parts of a clustered shard. This type only decides which part gets a message, an event
+/// or a turn, and in which order. A part can reach this type only through a [`ShardCommand`].
 pub(crate) struct ClusterState {
     router: Router,
     timers: Timers,
     held_requests: HeldRequests,
 
-    // These work on stream shards.
+    // The following parts run on stream shards.
     assets: Assets,
     hosting: Hosting,
     leadership: Leadership,
     owed_credit: OwedCredit,
     watchers: LeavingWatchers,
-    /// The group from which on entries are applied next, so that groups take turns.
+    /// The group at which the search for committed entries resumes, so that groups take turns.
     next_to_apply: GroupId,
 
-    // These work on the meta shard.
+    // The following parts run on the meta shard.
     reconciler: Reconciler,
     legacy_leaders: LegacyLeaders,
     failed_creations: FailedCreations,
@@ -134,41 +136,43 @@ pub(crate) struct ClusterState {
     orphan_sweeper: OrphanSweeper,
     usage: Usage,
     disk_reserve: Option<DiskReserve>,
-    /// The meta group starts anew when its old log has been deleted.
+    /// Whether the meta group must restart as soon as its old log has been deleted.
     restarts_meta: bool,
 }
 
-/// Operations that are applied in one turn.
+/// The maximum number of committed operations to apply in one turn.
 const MAX_APPLIED_PER_TURN: usize = 2_048;
 
-/// Whether a loop that has served so many entries or groups must leave the rest for the next turn.
-/// It serves some however late it is, and seldom reads the clock.
+/// Returns whether a loop that has processed `served` entries or groups must leave the rest for the
+/// next turn. The clock is read only at intervals, so the loop always makes some progress, even if
+/// the turn is already over.
 fn is_over_after(served: usize, out: &dyn Host) -> bool {
     const SERVED_PER_CLOCK_READ: usize = if cfg!(test) { 2 } else { 64 };
     served > 0 && served.is_multiple_of(SERVED_PER_CLOCK_READ) && out.is_turn_over()
 }
 
 impl ServerShard {
-    /// A standalone server.
+    /// Creates a shard of a standalone server.
     pub fn alone(engine: Shard) -> ServerShard {
         ServerShard { engine, cluster: None }
     }
 
-    /// The streams and consumers of this shard.
+    /// Returns the engine, which holds the streams and consumers of this shard.
     pub fn engine(&self) -> &Shard {
         &self.engine
     }
 
-    /// The engine, for calls that this type lacks. The methods of this type also drive the cluster.
+    /// Returns the engine, for calls that this type does not offer. Prefer the methods of this
+    /// type, because they also drive the cluster.
     pub fn engine_mut(&mut self) -> &mut Shard {
         &mut self.engine
     }
 
-    /// Makes this shard part of a cluster member. The engine must already know its accounts, and
-    /// the meta shard must join first.
+    /// Makes this shard join the cluster. The engine must already know its accounts, and the meta
+    /// shard must join before the stream shards.
     ///
     /// # Errors
-    /// The server must not start, because it would lose its stored streams.
+    /// Fails if joining would lose stored streams. The server must not start in that case.
     pub fn join_cluster(
         &mut self,
         settings: Settings,
@@ -186,8 +190,9 @@ impl ServerShard {
         Ok(())
     }
 
-    /// Call after each change to the engine's accounts. Otherwise an account that is removed and
-    /// added again between two ticks would keep groups whose streams are closed.
+    /// Updates the cluster state after a change to the engine's accounts, and must be called after
+    /// every such change. Otherwise, an account that is removed and added again between two ticks
+    /// would keep RAFT groups whose streams are closed.
     pub fn accounts_changed(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             cluster.hosting.tick_accounts(&mut cluster.assets, &mut cx);
@@ -196,7 +201,7 @@ impl ServerShard {
         }
     }
 
-    /// As [`Shard::remove_account_step`]. The account's groups stop before its streams.
+    /// Like [`Shard::remove_account_step`], but stops the account's RAFT groups before its streams.
     pub fn remove_account_step(
         &mut self,
         name: &str,
@@ -215,8 +220,8 @@ impl ServerShard {
         closing
     }
 
-    /// Transfers leadership of all groups, for a shutdown or lame duck mode. The replicas keep
-    /// running. Returns whether some groups are left, for later turns or further calls.
+    /// Transfers the leadership of all groups, for a shutdown or lame duck mode. The replicas keep
+    /// running. Returns `true` if some groups remain to be handled in later turns or further calls.
     pub fn enter_lame_duck(&mut self, now: Timestamp, out: &mut dyn Host) -> bool {
         self.split(now, out).is_some_and(|(cluster, mut cx)| {
             if !cluster.leadership.is_lame_duck() {
@@ -226,8 +231,9 @@ impl ServerShard {
         })
     }
 
-    /// Whether clients would notice a stop now: a leader has yet to step down, a watcher has yet to
-    /// move, a successor has yet to lead, or requests wait here.
+    /// Returns whether clients would notice if the server stopped now: a leader has not stepped
+    /// down yet, a watcher has not moved yet, a successor does not lead yet, or requests are
+    /// waiting on this shard.
     pub fn is_handing_over(&self, now: Timestamp) -> bool {
         self.cluster.as_deref().is_some_and(|cluster| {
             let time = now.saturating_since(cluster.services.since);
@@ -243,23 +249,23 @@ impl ServerShard {
         })
     }
 
-    /// Sets whether this server extends its hub's domain, as a leafnode connection of the system
-    /// account has shown. For the meta shard.
+    /// Sets whether this server extends the JetStream domain of its hub, which the server learns
+    /// from a leafnode connection of the system account. Call this on the meta shard.
     pub fn set_extends_domain(&mut self, extends: bool, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             cluster.observe_meta(extends, &mut cx);
         }
     }
 
-    /// Takes the name that a reload has given this server's cluster.
+    /// Sets the name of this server's cluster after a configuration reload.
     pub fn set_cluster_name(&mut self, name: String) {
         if let Some(cluster) = &mut self.cluster {
             cluster.services.settings.cluster = name;
         }
     }
 
-    /// Keeps this server from leading the streams and consumers of an account, after a delay.
-    /// `None` lets it lead them again.
+    /// Stops this server from leading the streams and consumers of an account, starting after
+    /// `delay`. A `delay` of `None` allows the server to lead them again.
     pub fn observe_account(
         &mut self,
         account: &str,
@@ -272,19 +278,19 @@ impl ServerShard {
         }
     }
 
-    /// Why this server has left the cluster's JetStream: it was removed, or another one has its
-    /// name.
+    /// Returns the reason why this server has left the cluster's JetStream: the server was removed,
+    /// or another server has the same name. Returns `None` if the server has not left.
     pub fn disabled_reason(&self) -> Option<&str> {
         self.cluster.as_ref()?.services.shards.disabled_reason()
     }
 
-    /// Whether an error of the disk has stopped a stream or a RAFT log until the next start.
+    /// Returns whether a disk error has stopped a stream or a RAFT log until the server restarts.
     pub fn needs_restart(&self) -> bool {
         self.engine().needs_restart()
             || self.cluster.as_ref().is_some_and(|it| it.services.groups.needs_restart())
     }
 
-    /// The cluster's state, if this is the meta shard.
+    /// Returns the cluster state if this is the meta shard.
     fn meta_shard(&self) -> Option<&Cluster> {
         self.cluster.as_deref().filter(|cluster| cluster.services.shards.is_meta_shard())
     }
@@ -298,7 +304,7 @@ impl ServerShard {
         Some((&mut cluster.state, cluster.services.context(&mut self.engine, now, out)))
     }
 
-    /// As [`Shard::received`].
+    /// Handles an incoming message, like [`Shard::received`].
     pub fn received(
         &mut self,
         target: Target,
@@ -362,7 +368,8 @@ impl ServerShard {
         cluster.resume(&mut cx);
     }
 
-    /// As [`Shard::received_traced`]. The trace of a publish that a hand-over holds ends here.
+    /// Handles a traced message, like [`Shard::received_traced`]. If a leadership transfer holds a
+    /// publish back, the trace of the publish ends here.
     pub fn received_traced(
         &mut self,
         target: Target,
@@ -382,7 +389,7 @@ impl ServerShard {
         self.engine.received_traced(target, message, trace, now, out);
     }
 
-    /// As [`Shard::start_commit`].
+    /// Ends the turn and starts a commit, like [`Shard::start_commit`].
     pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             cluster.end_turn(&mut cx);
@@ -393,12 +400,12 @@ impl ServerShard {
         }
     }
 
-    /// Counters of repairs and the scrub; `None` on a single server.
+    /// Returns the counters of repairs and of the scrub, or `None` on a standalone server.
     pub fn repair_counts(&self) -> Option<RepairCounts> {
         self.cluster.as_ref().map(|cluster| cluster.services.work.repair_counts())
     }
 
-    /// As [`Shard::debug_check`], with the invariants of the shard's replicas.
+    /// Like [`Shard::debug_check`], but also checks the invariants of the shard's replicas.
     pub fn debug_check(&self) {
         self.engine.debug_check_with(|| {
             if let Some(cluster) = &self.cluster {
@@ -411,14 +418,14 @@ impl ServerShard {
         });
     }
 
-    /// As [`Shard::has_work`].
+    /// Like [`Shard::has_work`], but includes the cluster's work.
     pub fn has_work(&self) -> bool {
         let has_events =
             |cluster: &Cluster| cluster.state.has_work(&cluster.services, &self.engine);
         self.engine.has_work() || self.cluster.as_deref().is_some_and(has_events)
     }
 
-    /// As [`Shard::work`].
+    /// Like [`Shard::work`], but also does the cluster's work.
     pub fn work(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.engine.work(now, out);
         if let Some((cluster, mut cx)) = self.split(now, out) {
@@ -427,7 +434,7 @@ impl ServerShard {
         }
     }
 
-    /// As [`Shard::next_deadline`].
+    /// Like [`Shard::next_deadline`], but includes the cluster's deadlines.
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let own = self.engine.next_deadline();
         let of_cluster =
@@ -435,7 +442,7 @@ impl ServerShard {
         [own, of_cluster].into_iter().flatten().min()
     }
 
-    /// As [`Shard::tick`].
+    /// Like [`Shard::tick`], but also runs the cluster's timers.
     pub fn tick(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.engine.tick(now, out);
         if let Some((cluster, mut cx)) = self.split(now, out) {
@@ -443,13 +450,14 @@ impl ServerShard {
         }
     }
 
-    /// Whether [`ServerShard::next_job`] has a job.
+    /// Returns whether [`ServerShard::next_job`] has a job to hand out.
     pub fn has_jobs(&self) -> bool {
         let has_work = |cluster: &Cluster| cluster.services.groups.work().has_work();
         self.engine.has_jobs() || self.cluster.as_deref().is_some_and(has_work)
     }
 
-    /// The next job. The caller runs it on any thread, then passes it to [`ServerShard::finish`].
+    /// Takes the next job, if any. The caller runs the job on any thread, and then passes it to
+    /// [`ServerShard::finish`].
     pub fn next_job(&mut self, now: Timestamp) -> Option<Work> {
         // RAFT jobs go first, because quorums wait for them.
         if self.engine.has_jobs()
@@ -479,7 +487,7 @@ impl ServerShard {
         }
     }
 
-    /// As [`Shard::commit`]: runs all pending disk jobs.
+    /// Runs all pending disk jobs, like [`Shard::commit`].
     pub fn commit(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.engine.commit(now, out);
         while let Some((_, cx)) = self.split(now, out)
@@ -490,7 +498,7 @@ impl ServerShard {
         }
     }
 
-    /// As [`Shard::clock_stepped`].
+    /// Adjusts to a step of the wall clock, like [`Shard::clock_stepped`].
     pub fn clock_stepped(&mut self, step: ClockStep) {
         self.engine.clock_stepped(step);
         if let Some(cluster) = &mut self.cluster {
@@ -498,7 +506,7 @@ impl ServerShard {
         }
     }
 
-    /// As [`Shard::stop`].
+    /// Like [`Shard::stop`], but first transfers leadership and stops the RAFT groups.
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             if let Some(mut reserve) = cluster.disk_reserve.take() {
@@ -510,8 +518,8 @@ impl ServerShard {
             // Former leaders end their pull requests and reject queued work.
             cluster.resume(&mut cx);
 
-            // Snapshots spare the next start from replaying entries that the streams' files already
-            // hold.
+            // With these snapshots, the next startup need not replay entries that the streams'
+            // files already hold.
             cluster.compact_all(&mut cx);
             cx.engine.commit(now, cx.out);
             cluster.end_tasks(&mut cx);
@@ -565,8 +573,8 @@ impl ClusterState {
             ]);
         }
 
-        // A client never receives its own messages, yet this server answers its own clients: use a
-        // separate client id.
+        // A client never receives its own messages, but this server must reply to its own clients'
+        // requests, so the subscriptions use a separate client id.
         let (system, client) = (&cx.settings.system_account, cx.engine.next_id(ClientId));
         for subject in &subjects {
             cx.out.subscribe(system, client, subject, None, Target::Cluster);
@@ -638,7 +646,7 @@ impl ClusterState {
     }
 
     fn tick(&mut self, cx: &mut ClusterContext<'_>) {
-        // A new entry tells followers what is committed, and saves a heartbeat.
+        // Propose first: a new entry tells followers the commit index, which saves a heartbeat.
         self.end_turn(cx);
         cx.groups.tick(&cx.settings.raft, cx.time, cx.now, cx.out);
         self.resume(cx);
@@ -657,7 +665,7 @@ impl ClusterState {
         self.held_requests.tick(cx);
     }
 
-    /// The router, and the parts that it passes requests to.
+    /// Returns the router, and the parts to which the router passes requests.
     fn api(&mut self) -> (&mut Router, Handlers<'_>) {
         let ClusterState { router, assets, reconciler, usage, hosting, .. } = self;
         (router, Handlers { assets, failures: hosting.failures(), reconciler, usage })
@@ -686,7 +694,7 @@ impl ClusterState {
         }
     }
 
-    /// Applies a group's committed record. Returns whether all of it was applied.
+    /// Applies a group's committed record. Returns whether the whole record was applied.
     fn apply(&mut self, id: GroupId, record: &Arc<Record>, cx: &mut ClusterContext<'_>) -> bool {
         if id == cx.meta.id() {
             self.apply_meta(record, cx);
@@ -706,8 +714,8 @@ impl ClusterState {
 
     /// Resumes the stalled replicas and logs that are ready.
     fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
-        // With a backlog of entries that each lend its store to a job, a replica's store would
-        // otherwise never be free for the changes of its assignment.
+        // Assignment changes go first. If every entry of a backlog lends the replica's store to a
+        // job, the store would otherwise never be free for those changes.
         if self.assets.replicas().delays_changes(cx) {
             self.hosting.retry_blocked(cx);
             self.hosting.host_queued(self.is_settling(), &mut self.assets, cx);
@@ -770,7 +778,8 @@ impl ClusterState {
         }
     }
 
-    /// Takes a snapshot of the meta group and of every stream and consumer for which that pays.
+    /// Takes a snapshot of the meta group, and of every stream and consumer for which a snapshot is
+    /// worthwhile.
     fn compact_all(&mut self, cx: &mut ClusterContext<'_>) {
         self.meta_snapshots.take(cx);
         let replicas = self.assets.replicas_mut();

@@ -1,16 +1,17 @@
-//! One window for everything that this server sends to a peer that catches up: entries of logs, and
-//! messages of catch-ups and repairs. The shards of a server share the windows.
+//! Flow control for a peer that is catching up. A single window covers all transfers from this
+//! server to the peer: log entries, and the messages of catch-ups and repairs. The shards of a
+//! server share the windows.
 //!
-//! Heartbeats and new entries use the same connection, and wait behind whatever is queued there. So
-//! the receiver grants the window with its acknowledgements: the window is what the receiver has
-//! acknowledged within about [`HORIZON`]. The queue then takes about that long on any link. On a
-//! fast link, the window doubles with every round trip.
+//! Heartbeats and new entries use the same connection, and wait behind whatever is queued there.
+//! The receiver therefore sets the window with its acknowledgements: the window is the number of
+//! bytes acknowledged within about the last [`HORIZON`]. The queue then takes about that long to
+//! drain on any link. On a fast link, the window doubles with every round trip.
 //!
-//! A connection keeps its order, so an acknowledgement covers all earlier bytes of every transfer.
-//! A transfer whose receiver is stuck therefore holds up no other transfer for long.
+//! A connection delivers in order, so an acknowledgement covers all earlier bytes of every
+//! transfer. A transfer whose receiver is stuck therefore does not block other transfers for long.
 //!
 //! Invariant: a transfer is admitted only if the window has room for all transfers that have waited
-//! longer. The bytes in flight exceed the window by one read or message for each shard at most.
+//! longer. The bytes in flight exceed the window by at most one read or message per shard.
 
 use crate::raft::Time;
 use crate::raft::types::PeerId;
@@ -19,18 +20,22 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How long the bytes in flight should take. A follower is not current after two silent heartbeats.
+/// The target time for delivering the bytes in flight. A follower is no longer current after it
+/// misses two heartbeats.
 const HORIZON: Time = Time::from_millis(500);
 /// The window of a peer that has acknowledged nothing.
 const MIN_BYTES: u64 = 64 << 10;
-/// Without an acknowledgement, bytes count as gone after this time plus the time that they take.
+/// Unacknowledged bytes stop counting as in flight after this time plus their expected transmission
+/// time.
 const PATIENCE: Time = Time::from_secs(1);
-/// The bytes that a link is expected to carry from one server within [`HORIZON`] at least: 2 Mbit/s.
+/// The minimum number of bytes that a link is expected to carry from one server within [`HORIZON`].
+/// This equals 2 Mbit/s.
 const MIN_CARRIED: u64 = 128 << 10;
-/// How often a transfer that waits asks again. Another shard may get the acknowledgements.
+/// How often a waiting transfer polls its window. Polling is needed because the acknowledgements
+/// may arrive on another shard.
 pub(crate) const POLL_INTERVAL: Time = Time::from_millis(10);
 
-/// The windows of one server.
+/// The windows of all peers, shared by the shards of a server.
 #[derive(Default)]
 pub(crate) struct SharedWindows(Mutex<State>);
 
@@ -49,16 +54,17 @@ struct Window {
     sent: Offset,
     /// The bytes before this offset have left the link.
     arrived: Offset,
-    /// The acknowledged bytes, which fade within [`HORIZON`], as of `acknowledged_at`.
+    /// The number of recently acknowledged bytes as of `acknowledged_at`. The value decays to zero
+    /// within [`HORIZON`].
     granted: u64,
     acknowledged_at: Time,
-    /// Since when the bytes in flight have waited for an acknowledgement.
+    /// The time since which the bytes in flight have been waiting for an acknowledgement.
     waits_since: Time,
     /// The bytes that each waiting transfer wants to send, by its ticket.
     waiting: BTreeMap<u64, u64>,
 }
 
-/// A position in all the bytes that transfers have sent to one peer.
+/// A position in the sequence of all bytes that transfers have sent to one peer.
 pub(crate) type Offset = u64;
 
 /// A shard's access to the windows.
@@ -69,7 +75,7 @@ pub(crate) struct PeerWindows {
     clock_offset: Time,
 }
 
-/// A transfer's place among the transfers that wait for a window. Dropping it gives it up.
+/// A transfer's place in the queue for a window. Dropping the value leaves the queue.
 pub(crate) struct Place {
     shared: Arc<SharedWindows>,
     peer: PeerId,
@@ -77,7 +83,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Lower tickets are admitted first.
+    /// Returns the ticket number. Lower tickets are admitted first.
     pub(crate) fn ticket(&self) -> u64 {
         self.ticket
     }
@@ -97,7 +103,7 @@ impl Window {
         self.granted.saturating_mul(left.as_micros() as u64) / HORIZON.as_micros() as u64
     }
 
-    /// The bytes that may be sent now.
+    /// Returns the number of bytes that may be sent now.
     fn room(&mut self, now: Time) -> u64 {
         let horizons = (self.sent - self.arrived) as f64 / self.granted.max(MIN_CARRIED) as f64;
         if self.waits_since + PATIENCE + HORIZON.mul_f64(horizons) <= now {
@@ -108,7 +114,7 @@ impl Window {
 }
 
 impl PeerWindows {
-    /// For a shard whose monotonic clock was zero at `since`.
+    /// Creates the handle for a shard whose monotonic clock was zero at `since`.
     pub(crate) fn new(shared: Arc<SharedWindows>, since: Timestamp) -> PeerWindows {
         let first = *shared.0.lock().since.get_or_insert(since);
         PeerWindows { shared, clock_offset: since.saturating_since(first) }
@@ -118,7 +124,7 @@ impl PeerWindows {
         call(self.shared.0.lock().peers.entry(peer).or_default(), now + self.clock_offset)
     }
 
-    /// Queues a transfer that wants to send about so many `bytes`.
+    /// Queues a transfer that wants to send approximately `bytes` bytes to `peer`.
     pub(crate) fn enqueue(&self, peer: PeerId, bytes: usize) -> Place {
         let mut state = self.shared.0.lock();
         state.next_ticket += 1;
@@ -127,8 +133,8 @@ impl PeerWindows {
         Place { shared: self.shared.clone(), peer, ticket }
     }
 
-    /// The bytes that the transfer at `place` may send now; 0 if the transfer must wait. Its last
-    /// read or message may exceed them.
+    /// Returns the number of bytes that the transfer at `place` may send now, or 0 if the transfer
+    /// must wait. The transfer's last read or message may exceed this number.
     pub(crate) fn room(&self, place: &Place, now: Time) -> usize {
         self.with(place.peer, now, |window, now| {
             let room = window.room(now);
@@ -137,7 +143,7 @@ impl PeerWindows {
         })
     }
 
-    /// Records bytes that are being sent. Returns the offset of their end.
+    /// Records that `bytes` bytes are being sent to `peer`. Returns the offset at which they end.
     pub(crate) fn send(&self, peer: PeerId, bytes: usize, now: Time) -> Offset {
         self.with(peer, now, |window, now| {
             if window.sent == window.arrived {
@@ -148,7 +154,7 @@ impl PeerWindows {
         })
     }
 
-    /// Records that the peer has acknowledged so many `bytes`, which end at `offset`.
+    /// Records that the peer has acknowledged `bytes` bytes, which end at `offset`.
     pub(crate) fn acknowledge(&self, peer: PeerId, offset: Offset, bytes: usize, now: Time) {
         self.with(peer, now, |window, now| {
             window.arrived = offset.clamp(window.arrived, window.sent);
@@ -161,7 +167,7 @@ impl PeerWindows {
         });
     }
 
-    /// Records that nobody will acknowledge the bytes that end at `offset`.
+    /// Records that the bytes ending at `offset` will never be acknowledged.
     pub(crate) fn abandon(&self, peer: PeerId, offset: Offset) {
         if let Some(window) = self.shared.0.lock().peers.get_mut(&peer) {
             window.arrived = offset.clamp(window.arrived, window.sent);
@@ -173,8 +179,9 @@ impl PeerWindows {
         self.shared.0.lock().received_at = now + self.clock_offset;
     }
 
-    /// When bytes of any transfer to this server last arrived. Meanwhile a request may just wait for
-    /// its turn: in its sender's window, or on this server's link behind the bytes of other peers.
+    /// Returns when bytes of any transfer to this server last arrived. While bytes keep arriving,
+    /// an unanswered request may simply be waiting for its turn, either in the sending server's
+    /// window or on this server's link behind the bytes of other peers.
     pub(crate) fn received_at(&self) -> Time {
         self.shared.0.lock().received_at.saturating_sub(self.clock_offset)
     }

@@ -23,17 +23,17 @@ pub struct Settings {
     pub cluster: String,
     /// JetStream's domain; may be empty.
     pub domain: String,
-    /// The server expects to extend the domain of its leafnode hub, and so does not lead the meta
-    /// group.
+    /// Whether the server expects to extend the domain of its leafnode hub, and therefore does not
+    /// lead the meta group.
     pub is_observer: bool,
     /// The server's tags.
     pub tags: Vec<String>,
-    /// The account in which servers talk to each other.
+    /// The account in which servers communicate with each other.
     pub system_account: String,
-    /// The number of servers expected at the cluster's first start: the configured routes, plus the
-    /// servers of other clusters; at least 2.
+    /// The number of servers expected when the cluster first starts: the configured routes plus the
+    /// servers of other clusters, and at least 2.
     pub expected_servers: u32,
-    /// Where streams may be placed.
+    /// The rules for placing streams.
     pub rules: Rules,
     /// Timers and thresholds of all RAFT groups.
     pub raft: Parameters,
@@ -41,20 +41,23 @@ pub struct Settings {
     pub compaction: Compaction,
     /// When a snapshot replaces the log of the meta group.
     pub meta_compaction: MetaCompaction,
-    /// `max_outstanding_catchup`: bytes that may be in flight to all replicas that catch up from
-    /// this server; 0 for 32 MiB. Each replica may have one message in flight, however large.
+    /// `max_outstanding_catchup`: the total bytes that may be in flight to replicas catching up
+    /// from this server; 0 means 32 MiB. Each replica may always have one message in flight,
+    /// regardless of its size.
     pub max_catch_up_bytes: usize,
-    /// `max_catchup_rate`: bytes a second that this server sends to all replicas that catch up,
-    /// besides what their streams take meanwhile, unless a quorum depends on them; 0 for no limit.
+    /// `max_catchup_rate`: the total bytes per second that this server sends to replicas that are
+    /// catching up, in addition to the bytes that their streams receive meanwhile; 0 means no
+    /// limit. The limit does not apply to a replica on which a quorum depends.
     pub max_catch_up_rate: usize,
-    /// How fast replicas are read to find damage.
+    /// How fast the scrub reads replicas to detect corruption.
     pub scrub: Scrub,
-    /// Bytes of disk space that are set aside until the disk is full; 0 for none.
+    /// The disk space in bytes that is reserved and then released when the disk is full; 0 disables
+    /// the reserve.
     pub disk_reserve_bytes: u64,
 }
 
 impl Settings {
-    /// The directory of the RAFT logs.
+    /// Returns the directory of the RAFT logs.
     pub(super) fn logs_dir(&self, engine: &Shard) -> PathBuf {
         engine.settings().store_dir.join(&self.system_account).join(crate::raft::storage::LOGS_DIR)
     }
@@ -63,7 +66,7 @@ impl Settings {
         DiskReserve::new(engine.disk().clone(), &self.logs_dir(engine), self.disk_reserve_bytes)
     }
 
-    /// This server's node entry before it has published any statistics.
+    /// Returns this server's node entry as it is before the server has published any statistics.
     pub(super) fn own_node(&self) -> Node {
         Node {
             name: self.server_name.clone(),
@@ -80,12 +83,12 @@ impl Settings {
         }
     }
 
-    /// The meta group of a cluster that has never run.
+    /// Returns the initial membership of the meta group in a cluster that has never run.
     pub(super) fn first_members(&self, own: crate::raft::types::PeerId) -> PeerState {
         PeerState::expecting(self.expected_servers.max(2), &[own])
     }
 
-    /// The clusters in which a client's streams may be placed, the nearest first.
+    /// Returns the clusters in which a client's streams may be placed, nearest first.
     pub(super) fn nearest_clusters(&self, client: &Requester) -> Vec<String> {
         let first = if client.cluster.is_empty() { &self.cluster } else { &client.cluster };
         std::iter::once(first).chain(&client.alternates).cloned().collect()

@@ -1,5 +1,5 @@
-//! Ranks the members that could lead a group next. Every voluntary transfer of leadership chooses
-//! from this ranking: a step-down, lame duck mode, balancing, a move, a leader that cannot serve.
+//! Ranks the members that could lead a group next. Every voluntary leadership transfer uses this
+//! ranking: a step-down, lame duck mode, balancing, a move, or a leader that cannot serve.
 
 use super::ClusterContext;
 use crate::meta::group::Group;
@@ -8,43 +8,45 @@ use crate::raft::types::PeerId;
 use jetstream::shard::{AssetId, GroupId};
 use xxhash_rust::xxh64::xxh64;
 
-/// The entries by which a healthy follower of a busy group may be behind.
+/// The number of entries by which a healthy follower of a busy group may lag.
 const USUAL_LAG: u64 = 8;
 
-/// A member that could lead next. Of two members, the smaller one is the better successor.
+/// A member that could lead next. A member that sorts lower is a better successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Successor {
-    /// The server is offline, or the member has not answered lately.
+    /// Whether the server is offline, or the member has not responded recently.
     pub is_absent: bool,
     /// The server is in another cluster. Leafnodes that extend the domain only observe the meta
     /// group.
     is_far: bool,
     /// The member may be unable to serve, even if its log is current.
     is_unfit: bool,
-    /// The member lags unusually, or is a Go server in the group of a stream or consumer. Clients
-    /// notice a transfer to a Go server, and the next one from it.
+    /// The member lags more than usual, or is a Go server in the group of a stream or consumer.
+    /// Clients notice a leadership transfer to a Go server, and also the next transfer away from
+    /// the Go server.
     is_second_choice: bool,
-    /// The committed entries that the member lacks.
+    /// The number of committed entries that the member lacks.
     pub lag: u64,
-    /// Decides between equal members, differently for each group and moment.
+    /// Breaks ties between equal members. The value varies with the group and the time.
     lot: u64,
     pub peer: PeerId,
 }
 
 impl Successor {
-    /// Whether nothing is known that would keep the member from serving.
+    /// Returns `true` unless there is a known reason why the member could not serve.
     pub(crate) fn can_serve(&self) -> bool {
         !self.is_absent && !self.is_unfit
     }
 
-    /// Whether a transfer to the member is expected to go unnoticed by clients.
+    /// Returns whether a leadership transfer to the member is expected to go unnoticed by clients.
     pub(crate) fn is_seamless(&self) -> bool {
         self.can_serve() && !self.is_second_choice && self.lag == 0
     }
 }
 
-/// Returns the other members of a group that this server leads, the best successor first. `asset` is
-/// the group's stream or consumer. `is_fetching` tells whether a member catches up from this server.
+/// Returns the other members of a group that this server leads, best successor first. `asset` is
+/// the group's stream or consumer. `is_fetching` tells whether a member is catching up from this
+/// server.
 pub(crate) fn rank(
     id: GroupId,
     asset: Option<AssetId>,
@@ -72,18 +74,20 @@ pub(crate) fn rank(
         peer,
     };
 
-    // A new peer follows the log before it is added. A step-down for it would name no successor.
+    // A new peer follows the log before it becomes a member. A step-down in favour of such a peer
+    // would name no successor.
     let members = raft.replicas().into_iter().filter(|it| raft.members().peers.contains(&it.peer));
     let mut ranked: Vec<Successor> = members.map(successor).collect();
     ranked.sort_unstable();
     ranked
 }
 
-/// For a leader that cannot serve: a member that has this server's whole log, once there is one. A
-/// leader that still `serves` does not wait until its log is committed.
+/// Chooses a successor for a leader that cannot fully serve. Returns a member that has all
+/// committed entries, or `None` if there is no such member yet. Unless the leader still `serves`,
+/// also returns `None` until the leader's whole log is committed.
 ///
-/// With `is_retry`, the best member may be unable to serve too, for a reason that its status does not
-/// show. The choice is then random, so that every member gets its turn.
+/// `is_retry` means that the best-ranked member may be unable to serve too, for a reason that its
+/// status does not show. The choice is then random, so that every member gets a turn.
 pub(crate) fn ready(
     id: GroupId,
     asset: AssetId,
@@ -101,7 +105,7 @@ pub(crate) fn ready(
     chosen.map(|it| it.peer)
 }
 
-/// The assigned group of the stream that an asset belongs to.
+/// Returns the assigned group of the stream to which an asset belongs.
 fn stream_group<'a>(asset: Option<AssetId>, cx: &'a ClusterContext<'_>) -> Option<&'a Group> {
     let stream = cx.engine.entry(asset?)?.key();
     Some(&cx.meta.assignments().stream(&stream.account, &stream.name)?.assignment.group)

@@ -1,11 +1,13 @@
-//! The bytes that a server's catch-ups and repairs may have written and not synced, in stores and
-//! RAFT logs together. Without a bound they would reach the disk in bursts, and the syncs that
-//! clients wait for would queue behind them.
+//! Limits the bytes that a server's catch-ups and repairs have written but not yet synced, across
+//! stores and RAFT logs. Without a limit, these writes would reach the disk in bursts and delay the
+//! fsyncs that clients are waiting for.
 //!
-//! A writer reserves its bytes, writes once they are granted, and drops the [`Reservation`] after
-//! its sync. Grants follow the order of the requests, so small writes do not starve a large one.
+//! A writer reserves its bytes, writes after the reservation is granted, and drops the
+//! [`Reservation`] after its fsync. Reservations are granted in request order, so small writes do
+//! not starve a large write.
 //!
-//! Invariant: at most [`MAX_BYTES`] are granted, or one larger reservation alone.
+//! Invariant: at most [`MAX_BYTES`] are granted at a time, except that a larger reservation is
+//! granted when no other bytes are.
 
 use jetstream::disk::MAX_JOURNALED_REFILL_BYTES;
 use parking_lot::Mutex;
@@ -13,8 +15,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The size of the budget. Below the 16 MiB of docs/scaling.md, it leaves room for what is synced
-/// only in the journal, for the headers of records and for tombstones.
+/// The size of the budget. The value is below the 16 MiB stated in docs/scaling.md, to leave room
+/// for data that is synced only in the journal, for record headers and for tombstones.
 pub(crate) const MAX_BYTES: usize = 12 << 20;
 const _: () = assert!(MAX_BYTES as u64 + MAX_JOURNALED_REFILL_BYTES <= 14 << 20);
 
@@ -22,7 +24,8 @@ const _: () = assert!(MAX_BYTES as u64 + MAX_JOURNALED_REFILL_BYTES <= 14 << 20)
 #[derive(Default)]
 pub(crate) struct WriteBudget {
     state: Mutex<State>,
-    /// See [`WriteBudget::demand`]. Shards read it in every turn, so it needs no lock.
+    /// See [`WriteBudget::demand`]. The value is outside the lock because shards read it in every
+    /// turn.
     demand: AtomicUsize,
 }
 
@@ -38,7 +41,7 @@ struct State {
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ticket(u64);
 
-/// A part of the budget, granted or waiting. Dropping it gives it back.
+/// A granted or waiting share of the budget. Dropping the reservation releases its bytes.
 pub(crate) struct Reservation {
     budget: Arc<WriteBudget>,
     ticket: Ticket,
@@ -46,7 +49,8 @@ pub(crate) struct Reservation {
 }
 
 impl WriteBudget {
-    /// Requests `bytes`. Nothing announces the grant: the caller must poll for it.
+    /// Requests `bytes` from the budget. The caller is not notified of the grant and must poll for
+    /// it.
     pub(crate) fn reserve(self: &Arc<Self>, bytes: usize) -> Reservation {
         self.demand.fetch_add(bytes, Ordering::Relaxed);
         let mut state = self.state.lock();
@@ -57,12 +61,13 @@ impl WriteBudget {
         Reservation { budget: Arc::clone(self), ticket, bytes }
     }
 
-    /// Whether a reservation is neither granted nor dropped.
+    /// Returns whether a reservation is still waiting, meaning neither granted nor dropped.
     pub(crate) fn is_waiting(&self, ticket: Ticket) -> bool {
         self.state.lock().waiting.contains_key(&ticket)
     }
 
-    /// The bytes of all reservations. They exceed [`MAX_BYTES`] while one waits.
+    /// Returns the total bytes of all reservations, granted or waiting. The total exceeds
+    /// [`MAX_BYTES`] while any reservation is waiting.
     pub(crate) fn demand(&self) -> usize {
         self.demand.load(Ordering::Relaxed)
     }
@@ -91,7 +96,7 @@ impl Reservation {
         !self.budget.is_waiting(self.ticket)
     }
 
-    /// Takes over the bytes of `other`. Both must be granted.
+    /// Adds the bytes of `other` to this reservation. Both reservations must be granted.
     pub(crate) fn merge(&mut self, mut other: Reservation) {
         debug_assert!(self.is_granted() && other.is_granted());
         self.bytes += std::mem::take(&mut other.bytes);
