@@ -1,6 +1,6 @@
-//! Requests about the cluster itself, which the system account makes.
+//! Serves the system account's requests that administer the cluster itself.
 //!
-//! Invariant: no other account is served, except for moves of its own streams.
+//! Invariant: no other account is served, except that an account may move its own streams.
 
 use super::balance::{self, BalanceApi};
 use super::delayed_replies::{DelayedReplies, Until};
@@ -44,7 +44,7 @@ fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
 /// Serves the requests that administer the cluster.
 #[derive(Default)]
 pub(crate) struct Admin {
-    /// The removal of a server that this leader has proposed, with its request.
+    /// The server whose removal this meta leader has proposed, and the request that asked for it.
     removal: Option<(PeerId, PendingRequest)>,
     balance: BalanceApi,
 }
@@ -54,9 +54,9 @@ impl Admin {
         &mut self.balance
     }
 
-    /// Serves a request whose subject is one of
-    /// [`is_for_cluster`](jetstream::api::subjects::is_for_cluster). Accounts that may not make it
-    /// get no reply.
+    /// Serves a request whose subject matches
+    /// [`is_for_cluster`](jetstream::api::subjects::is_for_cluster). An account that is not allowed
+    /// to make the request gets no reply.
     pub(crate) fn serve(
         &mut self,
         request: &Request<'_>,
@@ -159,7 +159,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Answers the request once the meta group has committed a server's removal.
+    /// Replies to the pending removal request after the meta group has committed the removal of
+    /// `peer`.
     pub(crate) fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
         if let Some((_, request)) = self.removal.take_if(|(removed, _)| *removed == peer) {
             let kind = response_type(SERVER_REMOVE_RESPONSE);
@@ -168,7 +169,7 @@ impl Admin {
     }
 }
 
-/// The member of the meta group that a request names.
+/// Parses a request and returns the meta group member that the request names.
 fn read_server(request: &Request<'_>, cx: &mut ClusterContext<'_>) -> Result<PeerId, ApiError> {
     let body: PeerRequest = request.read_required(&shapes::SERVER_PEER_REQUEST, cx)?;
     let peer = match body.peer_id.as_str() {
@@ -179,14 +180,14 @@ fn read_server(request: &Request<'_>, cx: &mut ClusterContext<'_>) -> Result<Pee
     member.ok_or(ErrorKind::ClusterServerNotMember.into())
 }
 
-/// Moves all streams away from a server, which stays a member of the meta group.
+/// Moves all streams away from a server. The server remains a member of the meta group.
 fn evacuate_server(
     request: &Request<'_>,
     reconciler: &mut Reconciler,
     cx: &mut ClusterContext<'_>,
 ) -> Result<(), ApiError> {
     let peer = read_server(request, cx)?;
-    // All of them: an earlier task may still place one on that server.
+    // Check every stream, because an earlier task may still place a stream on the evacuated server.
     let streams = supported_streams(cx);
     let total = streams.iter().filter(|stream| stream.target_peers().contains(&peer)).count();
     let evacuation = PacedMove { from: peer, to: None, is_evacuation: true, bytes: 0, total };
@@ -202,7 +203,7 @@ fn evacuate_server(
     Ok(())
 }
 
-/// Answers a request once the changes of the tasks that are queued now are committed.
+/// Replies to a request after the changes of all currently queued tasks are committed.
 fn reply_after_leader_tasks(
     name: &'static str,
     request: &Request<'_>,
@@ -262,7 +263,7 @@ fn move_stream(
     Ok(())
 }
 
-/// Deletes all streams of an account, and with them their consumers.
+/// Deletes all streams of an account, together with their consumers.
 fn purge_account(
     account: &str,
     request: &Request<'_>,
@@ -289,7 +290,7 @@ fn purge_account(
     );
 }
 
-/// Lowers this server's quorum of the meta group. Every server answers for itself.
+/// Lowers the quorum that this server requires in the meta group. Every server replies separately.
 fn rescue(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
     let (server, server_id) = (&cx.settings.server_name, &cx.settings.server_id);
     let mut body = json!({ "server": server, "server_id": server_id });

@@ -1,9 +1,10 @@
-//! The requests `META.BALANCE`, `META.BALANCE.INFO` and `META.BALANCE.CANCEL` (docs/scaling.md).
+//! Serves the `META.BALANCE`, `META.BALANCE.INFO` and `META.BALANCE.CANCEL` requests
+//! (docs/scaling.md).
 //!
-//! Assignments do not say how large a stream is, so the meta leader asks the streams' leaders
-//! before it plans.
+//! Assignments do not record the size of a stream, so the meta leader asks the stream leaders for
+//! the sizes before it makes a plan.
 //!
-//! Invariant: a plan is made only while no move is queued, so no two plans mix.
+//! Invariant: a plan is made only while no move is queued, so two plans never overlap.
 
 use super::admin::response_type;
 use super::lists::Lists;
@@ -28,19 +29,20 @@ use std::sync::Arc;
 pub(super) const RESPONSE: &str = "meta_balance_response";
 /// How long the streams of a batch have to report their sizes.
 const TIMEOUT: Time = Time::from_secs(2);
-/// The bytes of the infos that are requested at once.
+/// The maximum total size of the stream infos that are requested in one batch.
 const MAX_BATCH_BYTES: usize = 2 << 20;
-/// About the bytes that an info has besides its configuration.
+/// The approximate size of a stream info without its configuration.
 const INFO_BYTES: usize = 1 << 10;
-/// The most moves that a response lists.
+/// The maximum number of moves that a response lists.
 const MAX_LISTED: usize = 1_000;
 
-/// Unknown fields are refused also without `strict`: a misspelt `dry_run` must not move anything.
+/// The body of a `META.BALANCE` request. Unknown fields are rejected even without `strict`, because
+/// a misspelt `dry_run` must not move anything.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Options {
     dry_run: bool,
-    /// The most moves to plan; 0 for any number.
+    /// The maximum number of moves to plan; 0 for no limit.
     limit: usize,
 }
 
@@ -50,12 +52,12 @@ pub(crate) struct BalanceApi {
     survey: Option<Survey>,
 }
 
-/// A request for a plan, while the sizes of the streams are collected.
+/// A request for a plan that is waiting while the stream sizes are collected.
 struct Survey {
     request: PendingRequest,
     options: Options,
     unasked: Vec<Arc<StreamAssignment>>,
-    /// The group names of the streams that have yet to answer, by reply subject.
+    /// The group names of the streams that have not replied yet, by reply subject.
     awaited: BTreeMap<String, String>,
     until: Time,
     sizes: Sizes,
@@ -65,7 +67,7 @@ struct Survey {
 type StreamMove = (Arc<StreamAssignment>, PacedMove);
 
 impl BalanceApi {
-    /// Accepts a request for a plan, which [`BalanceApi::tick`] answers.
+    /// Accepts a request for a plan. [`BalanceApi::tick`] sends the reply later.
     pub(super) fn begin(
         &mut self,
         request: &Request<'_>,
@@ -92,7 +94,7 @@ impl BalanceApi {
         Ok(())
     }
 
-    /// Drops all queued moves, and a plan that is being made. Moves under way go on.
+    /// Cancels all queued moves, and any plan that is being made. Moves in progress continue.
     pub(super) fn cancel(
         &mut self,
         request: &Request<'_>,
@@ -104,7 +106,7 @@ impl BalanceApi {
         }
         cx.out.log(Level::Info, "Requested to cancel all queued moves");
 
-        // All streams: an earlier task may still queue a move.
+        // Check every stream, because an earlier task may still queue a move.
         reconciler.add_stream_tasks(supported_streams(cx), |_, old, cx| {
             move_queue::set_queue(old, Vec::new(), cx);
         });
@@ -112,7 +114,7 @@ impl BalanceApi {
         reconciler.after_commit(move |_, cx| request.resume(|it| show_progress(&it, cx)));
     }
 
-    /// Takes a stream's size from its info, if this is the reply of its leader.
+    /// Records a stream's size if the message is the info that the stream's leader was asked for.
     pub(super) fn on_reply(&mut self, subject: &str, payload: &[u8]) {
         if let Some(survey) = self.survey.as_mut().filter(|it| it.awaited.contains_key(subject))
             && let Some(bytes) = size_in(payload)
@@ -122,7 +124,8 @@ impl BalanceApi {
         }
     }
 
-    /// Asks the next streams for their sizes, or makes the plan when all were asked.
+    /// Asks the next batch of streams for their sizes, or makes the plan after all streams have
+    /// been asked.
     pub(super) fn tick(
         &mut self,
         lists: &mut Lists,
@@ -196,7 +199,7 @@ impl Survey {
         })
     }
 
-    /// Makes the plan, queues it unless this is a dry run, and replies.
+    /// Makes the plan, queues its moves unless this is a dry run, and replies.
     fn finish(self, reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
         let plan = self.plan(cx);
         let streams = cx.meta.planned().all();
@@ -223,7 +226,7 @@ impl Survey {
     }
 }
 
-/// Replies with the moves that are queued or under way.
+/// Replies with the moves that are queued or in progress.
 pub(super) fn show_progress(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
     Report::new(&[], cx).send(request, cx);
 }
@@ -233,7 +236,7 @@ pub(super) fn show_progress(request: &Request<'_>, cx: &mut ClusterContext<'_>) 
 struct Report {
     total: usize,
     remaining: usize,
-    /// The streams that a plan leaves in place because no leader has reported their size.
+    /// The number of streams that the plan leaves in place because no leader reported their size.
     #[serde(skip_serializing_if = "Option::is_none")]
     skipped: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -271,7 +274,7 @@ enum State {
 }
 
 impl Report {
-    /// Reports the moves in the assignments, and those of a dry run.
+    /// Builds a report of the moves in the assignments and of the `planned` moves of a dry run.
     fn new(planned: &[StreamMove], cx: &ClusterContext<'_>) -> Report {
         let mut moves: Vec<(State, &StreamAssignment, &PacedMove)> =
             planned.iter().map(|(stream, it)| (State::Planned, &**stream, it)).collect();
@@ -319,13 +322,15 @@ impl Report {
     }
 }
 
-/// Names a change of peers that may keep queued moves from starting.
+/// Describes a peer change in progress that may keep queued moves from starting, if there is such a
+/// change.
 fn other_change(cx: &ClusterContext<'_>) -> Option<String> {
     let stream = &cx.meta.planned().all().find(|it| it.assignment.is_changing())?.assignment;
     Some(format!("{} is changing its peers", asset(stream.account(), stream.name(), None)))
 }
 
-/// The replicas of each server now, and after the changes under way and the moves `to_come`.
+/// Counts the replicas on each server, both now and after the changes in progress and the moves
+/// `to_come`.
 fn server_reports(
     to_come: impl Iterator<Item = PacedMove>,
     cx: &ClusterContext<'_>,

@@ -1,7 +1,7 @@
 //! The meta leader's handling of requests that create, change and delete consumers.
 //!
-//! Invariant: a request is checked against the planned assignments, and one that is refused
-//! proposes nothing.
+//! Invariant: a request is checked against the planned assignments, and a rejected request proposes
+//! nothing.
 
 use super::request::Request;
 use super::stream::find_peer;
@@ -24,7 +24,7 @@ use jetstream::shard::{Level, PlannedConsumer};
 use jetstream::stream::sourcing::names;
 use jetstream::util::time::DateTime;
 
-/// The meta leader's work on one request about a consumer of `stream`.
+/// Serves a single request about a consumer of `stream` on the meta leader.
 pub(super) struct ConsumerApi<'a> {
     request: &'a Request<'a>,
     stream: &'a str,
@@ -119,8 +119,8 @@ impl<'a> ConsumerApi<'a> {
         Ok(paused)
     }
 
-    /// `CONSUMER.PEER.REMOVE` and `CONSUMER.PEER.EVACUATE`: another peer of the stream takes one's
-    /// place.
+    /// Serves `CONSUMER.PEER.REMOVE` and `CONSUMER.PEER.EVACUATE`: replaces `peer` with another
+    /// peer of the stream.
     pub(super) fn remove_peer(
         &self,
         consumer: &str,
@@ -186,7 +186,8 @@ fn reconfigure_consumer(
     Ok(ConsumerAssignment { consumer: Proposed::new(config), ..old })
 }
 
-/// Assigns a consumer of a backup that a Go server has restored. The request may be repeated.
+/// Assigns a consumer from a backup that a Go server has restored. A repeated request has no
+/// effect.
 pub(crate) fn assign_restored_consumer(request: ConsumerRequest, cx: &mut ClusterContext<'_>) {
     let asset = request.asset.clone();
     let Ok(stream) = cx.meta.planned_stream(&asset.account, &asset.stream) else { return };
@@ -203,7 +204,8 @@ pub(crate) fn assign_restored_consumer(request: ConsumerRequest, cx: &mut Cluste
     }
 }
 
-/// Removes a consumer that a Go server has found inactive, unless another one has taken its name.
+/// Removes a consumer that a Go server has found inactive, unless a newer consumer has taken its
+/// name.
 pub(crate) fn remove_inactive_consumer(request: &ConsumerRequest, cx: &mut ClusterContext<'_>) {
     let Asset { account, stream, consumer: Some(name) } = &request.asset else { return };
     if let Ok(found) = cx.meta.planned_consumer(account, stream, name)

@@ -1,7 +1,7 @@
-//! Replies that wait until their request has taken effect, so that the client's next one works.
+//! Delays a reply until its request has taken effect, so that the client's next request succeeds.
 //!
-//! Invariant: a step-down is confirmed within [`MAX_ELECTION`]. A proposal that has waited here is
-//! confirmed only if it is committed.
+//! Invariant: a step-down is confirmed within [`MAX_ELECTION`]. A proposal whose reply is delayed
+//! is confirmed only if the proposal is committed.
 
 use super::request::{PendingRequest, Request};
 use crate::raft::types::Position;
@@ -11,20 +11,21 @@ use jetstream::api::responses::Response;
 use jetstream::shard::GroupId;
 use serde::Serialize;
 
-/// A leader has stepped down whether or not another one is elected within this.
+/// A step-down is confirmed after this time even if no new leader has been elected.
 const MAX_ELECTION: Time = Time::from_millis(1_250);
 /// How long a commit, or a successor's subscriptions, may take to reach the other servers.
 const PROPAGATION_DELAY: Time = Time::from_millis(20);
-/// Further replies, and those to larger requests, are sent at once, as by a Go server.
+/// The maximum number of delayed replies. Further replies, and replies to requests larger than
+/// `MAX_REQUEST_BYTES`, are sent immediately, as the Go server does.
 const MAX_DELAYED: usize = 1_024;
 const MAX_REQUEST_BYTES: usize = 4_096;
 
-/// What a reply waits for in a group that this server leads.
+/// The condition that a reply waits for, in a group that this server leads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Until {
     /// The next leader has committed an entry.
     Successor,
-    /// All that is proposed so far is applied.
+    /// Every entry proposed so far has been applied.
     Applied,
 }
 
@@ -49,7 +50,7 @@ impl Delayed {
     }
 }
 
-/// The delayed replies of one shard; see the module.
+/// The replies that one shard holds back until their requests have taken effect.
 #[derive(Default)]
 pub(crate) struct DelayedReplies {
     all: Vec<Delayed>,
@@ -60,7 +61,7 @@ impl DelayedReplies {
         self.all.len()
     }
 
-    /// Holds the successful response to a request, which has the type `kind`.
+    /// Holds a successful response of type `kind` until the condition `until` is met in `group`.
     pub(super) fn hold(
         &mut self,
         group: GroupId,
@@ -87,7 +88,7 @@ impl DelayedReplies {
         });
     }
 
-    /// Sends the replies that are due, and drops those whose proposals may be lost.
+    /// Sends the replies that are due, and drops the replies whose proposals may have been lost.
     pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         for mut reply in std::mem::take(&mut self.all) {
             let raft = cx.groups.raft(reply.group);

@@ -2,25 +2,27 @@
 
 use jetstream::util::random::Random;
 
-/// A request of one [`Inbox`]. Older ones sort first.
+/// Identifies a request within one [`Inbox`]. Older requests sort first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct RequestId(u64);
 
+/// Generates numbered reply subjects.
+///
 /// Invariant: no reply subject is handed out twice.
 pub(crate) struct Inbox {
-    /// The prefix of all reply subjects, and `*`.
+    /// The common prefix of all reply subjects, followed by `*`.
     wildcard: String,
     last: u64,
 }
 
 impl Inbox {
-    /// An inbox below `prefix`, to which it adds a random name.
+    /// Creates an inbox whose subjects start with `prefix` followed by a random name.
     pub(super) fn new(mut prefix: String, random: &mut Random) -> Inbox {
         random.append_name(8, &mut prefix);
         Inbox { wildcard: prefix + ".*", last: 0 }
     }
 
-    /// The subject of all replies.
+    /// Returns the wildcard subject that matches all replies.
     pub(super) fn subject(&self) -> &str {
         &self.wildcard
     }
@@ -29,7 +31,7 @@ impl Inbox {
         self.wildcard.trim_end_matches('*')
     }
 
-    /// A new request, and its reply subject.
+    /// Returns the id and the reply subject for a new request.
     pub(super) fn next(&mut self) -> (RequestId, String) {
         self.last += 1;
         (RequestId(self.last), format!("{}{}", self.prefix(), self.last))
@@ -39,7 +41,8 @@ impl Inbox {
         subject.starts_with(self.prefix().as_bytes())
     }
 
-    /// The request of a reply subject.
+    /// Returns the request to which a reply subject belongs, or `None` if the subject is not from
+    /// this inbox.
     pub(super) fn request_of(&self, subject: &[u8]) -> Option<RequestId> {
         let number = subject.strip_prefix(self.prefix().as_bytes())?;
         std::str::from_utf8(number).ok()?.parse().ok().map(RequestId)

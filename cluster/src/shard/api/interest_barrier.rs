@@ -1,12 +1,12 @@
-//! Waits until all servers of this cluster know of new subscriptions. A client that is told "done"
-//! may send its next request through any of them.
+//! Waits until all servers of this cluster know about new subscriptions. A client that has received
+//! a success reply may send its next request through any server.
 //!
 //! ```text
 //! $JSC.INTEREST.<peer id>:  JSON [account, [subjects]]    the reply, if it has interest: its peer id
 //! ```
 //!
-//! Invariant: a barrier opens within [`MAX_OWN_WAIT`] or [`MAX_RESTORE_WAIT`], and then
-//! [`MAX_PEER_WAIT`], whoever is silent.
+//! Invariant: even if servers do not respond, a barrier opens within [`MAX_OWN_WAIT`] (or
+//! [`MAX_RESTORE_WAIT`]) plus [`MAX_PEER_WAIT`].
 
 use crate::raft::Time;
 use crate::raft::types::PeerId;
@@ -15,28 +15,28 @@ use jetstream::shard::Incoming;
 use serde_json::json;
 
 pub(crate) const PREFIX: &str = "$JSC.INTEREST.";
-/// How long the interest may take to this server, and then to the others. Permissions of a route
-/// can keep it away for good.
+/// How long to wait for the interest to reach this server; `MAX_PEER_WAIT` then applies to the
+/// other servers. Route permissions can block the interest permanently.
 const MAX_OWN_WAIT: Time = Time::from_millis(100);
 const MAX_PEER_WAIT: Time = Time::from_millis(250);
-/// Replaces [`MAX_OWN_WAIT`] for a restore, which fails if its first chunk finds no responder. It
-/// leaves the client over half of the time that the restore waits for that chunk.
+/// Replaces [`MAX_OWN_WAIT`] for a restore, which fails if its first chunk finds no responder. The
+/// value leaves the client more than half of the time that the restore waits for the first chunk.
 const MAX_RESTORE_WAIT: Time = Time::from_secs(2);
-/// How often a server is asked that has not confirmed.
+/// How often the query is repeated to a server that has not confirmed.
 const REPEAT: Time = Time::from_millis(5);
 
-/// A question that every server confirms at once.
+/// A query without subjects, which every server confirms immediately.
 pub(crate) const EMPTY_QUESTION: &[u8] = br#"["",[]]"#;
 
-/// The subject on which a server is asked.
+/// Returns the subject on which `peer` receives interest queries.
 pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
 }
 
-/// Waits until the servers of this cluster know of the interest in some subjects.
+/// Waits until the servers of this cluster know about the interest in a set of subjects.
 pub(super) struct InterestBarrier {
     subjects: Vec<String>,
-    /// The servers that have yet to confirm; `None` while this one lacks the interest itself.
+    /// The servers that have not confirmed yet; `None` while this server itself lacks the interest.
     unconfirmed: Option<Vec<PeerId>>,
     ask_at: Time,
     until: Time,
@@ -49,15 +49,15 @@ impl InterestBarrier {
         InterestBarrier { subjects, unconfirmed: None, ask_at: now, until: now + wait }
     }
 
-    /// Takes a server's reply.
+    /// Records a server's confirmation. `reply` is the server's peer id.
     pub(super) fn confirm(&mut self, reply: &[u8]) {
         if let Some(peers) = &mut self.unconfirmed {
             peers.retain(|peer| peer.0[..] != *reply);
         }
     }
 
-    /// Asks the other servers if that is due, with replies to `inbox`. Returns whether the wait is
-    /// over.
+    /// Queries the other servers when a query is due, with `inbox` as the reply subject. Returns
+    /// whether the wait is over.
     pub(super) fn poll(
         &mut self,
         account: &str,
@@ -85,8 +85,9 @@ impl InterestBarrier {
     }
 }
 
-/// Confirms another server's question, unless the interest has yet to come. Without the account,
-/// this server has no client that could miss it.
+/// Confirms another server's query if this server has the interest, and otherwise stays silent.
+/// Also confirms if the account is not enabled here, because this server then has no client that
+/// could miss the interest.
 pub(crate) fn answer(question: &Incoming, cx: &mut ClusterContext<'_>) {
     if let Ok((account, subjects)) =
         serde_json::from_slice::<(String, Vec<String>)>(&question.payload)
@@ -101,7 +102,7 @@ fn has_interest(account: &str, subjects: &[String], cx: &ClusterContext<'_>) -> 
     subjects.iter().all(|subject| cx.out.has_interest(account, subject.as_bytes()))
 }
 
-/// The other servers of this cluster that take such questions, which a Go server does not.
+/// Returns the other servers of this cluster that answer interest queries. Go servers do not.
 fn answering_peers(cx: &ClusterContext<'_>) -> Vec<PeerId> {
     let answers =
         |peer: &PeerId| *peer != cx.own && cx.nodes.takes_work(*peer) && cx.has_extensions(*peer);

@@ -1,9 +1,11 @@
-//! The rate at which an account may send large requests, or ask for large replies (docs/limits.md).
+//! Limits the rate at which an account may send large requests or ask for large replies
+//! (docs/limits.md).
 //!
-//! The requests of all accounts share the queues of a cluster's shards, and their cost grows with
-//! the size of the configurations in them. Refusing a request costs next to nothing.
+//! The requests of all accounts share the queues of a cluster's shards, and the cost of a request
+//! grows with the size of the configurations that it carries. Rejecting a request costs almost
+//! nothing.
 //!
-//! Invariant: an account is refused only for what it has spent itself.
+//! Invariant: a request is rejected only because of what its own account has spent.
 
 use crate::meta::Assignments;
 use crate::raft::Time;
@@ -14,24 +16,27 @@ use std::collections::BTreeMap;
 
 /// Requests up to this size are not counted.
 const MAX_SMALL_BYTES: usize = 16 << 10;
-/// The budget of this long may be spent at once.
+/// The burst size: an account may spend the budget of this period at once.
 const BURST: Time = Time::from_secs(4);
 
-/// The budgets of all accounts: one byte a microsecond each.
+/// The budgets of all accounts. Each account earns one byte per microsecond.
 #[derive(Default)]
 pub(crate) struct LargeRequests {
-    /// Until when each account has spent its budget. One without an entry has all of it.
+    /// The time up to which each account has spent its budget. An account without an entry has its
+    /// full budget.
     spent_until: BTreeMap<String, Time>,
 }
 
 impl LargeRequests {
-    /// Charges a request with a body of `bytes` to its account, or refuses it.
+    /// Charges a request with a body of `bytes` to its account. Fails if the request is too large
+    /// or the account's budget is spent.
     pub(crate) fn admit(&mut self, account: &str, bytes: usize, now: Time) -> Result<(), ApiError> {
         check_request_size(bytes)?;
         self.spend(account, bytes, "requests over 16 KiB are limited to 1 MB a second", now)
     }
 
-    /// Charges the large configurations that the reply to a call may show, or refuses the call.
+    /// Charges the account for the large configurations that the reply to `call` may contain. Fails
+    /// if the account's budget is spent.
     pub(crate) fn admit_reply(
         &mut self,
         account: &str,

@@ -1,9 +1,9 @@
-//! List responses for streams and consumers, whose states are spread over the servers.
+//! Builds list responses for streams and consumers, whose states are spread over the servers.
 //!
 //! The meta leader knows which assets exist, and asks each asset's leader for its info. Assets
 //! whose info does not arrive in time are listed as missing.
 //!
-//! Invariant: each list is answered once, at the latest after the timeout.
+//! Invariant: each list request is answered exactly once, at the latest after the timeout.
 
 use super::inbox::{Inbox, RequestId};
 use super::remote_consumers;
@@ -34,20 +34,22 @@ use sublist::subject::Tokenized;
 
 /// How long a list waits for replies.
 const TIMEOUT: Time = Time::from_secs(4);
-/// The maximum number of lists that wait for replies; further lists are sent at once, incomplete.
+/// The maximum number of lists that wait for replies. Further lists are sent immediately, and are
+/// incomplete.
 const MAX_LISTS: usize = 1_024;
-/// The bytes of configurations that the lists of one account may wait for; further lists are
-/// refused.
+/// The total size of the configurations in one account's pending lists at which further lists are
+/// rejected.
 const MAX_ACCOUNT_BYTES: usize = 16 << 20;
-/// A list counts at least this much, so that an account has at most a quarter of [`MAX_LISTS`].
+/// The minimum size charged for a list, so that one account can use at most a quarter of
+/// [`MAX_LISTS`].
 const MIN_LIST_BYTES: usize = 4 * MAX_ACCOUNT_BYTES / MAX_LISTS;
 
 /// A list that waits for replies.
 struct PendingList {
     request: PendingRequest,
-    /// Why assets do not run on servers of this version.
+    /// The reasons why assets cannot run on servers of this version, by asset name.
     offline: BTreeMap<String, String>,
-    /// Assets whose peers are all offline; they are listed as they are assigned.
+    /// The assets whose peers are all offline. The list shows the data from their assignments.
     unreachable: Vec<String>,
     kind: String,
     /// `streams` or `consumers`.
@@ -87,12 +89,12 @@ impl Lists {
         Lists { inbox: Inbox::new("$JSC.R.".to_owned(), random), pending: BTreeMap::new() }
     }
 
-    /// The subject of all answers.
+    /// Returns the wildcard subject that matches all replies.
     pub(crate) fn subject(&self) -> &str {
         self.inbox.subject()
     }
 
-    /// A subject for replies that belong to no list.
+    /// Returns a new reply subject for a request that is not part of a list.
     pub(crate) fn new_inbox(&mut self) -> String {
         self.inbox.next().1
     }
@@ -211,7 +213,7 @@ impl Lists {
         Ok(())
     }
 
-    /// Adds a received answer to its list.
+    /// Adds a received info to its list, and sends the list if it is now complete.
     pub(crate) fn listed(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.inbox.request_of(&message.subject) else { return };
         let Some(list) = self.pending.get_mut(&id) else { return };
@@ -244,7 +246,7 @@ impl Lists {
     }
 }
 
-/// The names of the streams that a request asks for, sorted.
+/// Returns the sorted names of the streams that a request asks for.
 fn stream_names(
     requested: &PageRequest,
     request: &Request<'_>,
@@ -259,7 +261,7 @@ fn stream_names(
     wanted.map(|config| config.name.clone()).collect()
 }
 
-/// The names of a stream's consumers, sorted, if the stream exists.
+/// Returns the sorted names of a stream's consumers, or `None` if the stream does not exist.
 fn consumer_names(
     stream: &str,
     request: &Request<'_>,
@@ -301,7 +303,8 @@ fn offline_reason(asset: &Asset, cx: &ClusterContext<'_>) -> Option<String> {
     }
 }
 
-/// The info of an asset that no server can answer for: its assignment, and no state.
+/// Builds the info of an asset for which no server can reply: the asset's assignment with an empty
+/// state.
 fn assigned_info(asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
     let stream = cx.meta.assignments().stream(&asset.account, &asset.stream)?;
     let (mut info, group) = match &asset.consumer {
@@ -336,7 +339,8 @@ fn assigned_info(asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
     Some(info.to_string().into_bytes())
 }
 
-/// The info of an asset, if this server leads it or its stream has no leader.
+/// Returns the info of an asset if this server leads the asset, or has a replica of a stream
+/// without a leader.
 fn info_of(asset: &Asset, assets: &Assets, cx: &mut ClusterContext<'_>) -> Option<Vec<u8>> {
     let stands_in = asset.consumer.is_none() && assets.is_leaderless_member(asset, cx);
     if !assets.serves_reads(asset, cx) && !stands_in {
@@ -353,7 +357,7 @@ fn info_of(asset: &Asset, assets: &Assets, cx: &mut ClusterContext<'_>) -> Optio
     }
 }
 
-/// Answers the meta leader's request for an asset's info, which it needs for a list.
+/// Answers the meta leader's request for an asset's info, which the meta leader needs for a list.
 pub(crate) fn info_requested(
     subject: &str,
     message: &Incoming,
@@ -368,7 +372,7 @@ pub(crate) fn info_requested(
 
     let request: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
     if request.get("state") == Some(&Value::Bool(true)) {
-        // A Go leader asks all replicas for this before it finishes a change of peers.
+        // A Go leader asks all replicas for their state before it finishes a change of peers.
         if let Some(state) = assets.replicas().complete_state(&asset, Index(1), cx) {
             let report = serde_json::json!({ "peer": cx.own.to_string(), "state": state });
             cx.send_response(&message.reply, report.to_string().as_bytes());
@@ -381,7 +385,8 @@ pub(crate) fn info_requested(
     }
 }
 
-/// Adds what a backup needs to a consumer's info; `None` for a stream.
+/// Adds the `stream_end` field, which a backup needs, to a consumer's info. Returns `None` for a
+/// stream.
 fn with_stream_end(info: &[u8], asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
     let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
     let id = cx.engine.hosted_consumer(stream, asset.consumer.as_deref()?)?;

@@ -1,4 +1,4 @@
-//! The JetStream API of a cluster: which server serves a request, and how.
+//! The JetStream API of a cluster: choosing the server that serves a request, and serving it.
 
 pub(crate) mod admin;
 mod balance;

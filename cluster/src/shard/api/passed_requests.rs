@@ -1,20 +1,24 @@
-//! Requests that arrive between two leaders, and must not be carried out twice, such as a purge.
+//! Handles requests that arrive during a leadership transfer and must not be executed twice, such
+//! as a purge.
 //!
-//! Every server gets every request, but not at the same time. So a former leader cannot tell
-//! whether its successor has served one. It passes on all that it gets in the first seconds, and
-//! the successor serves whichever comes first, the original or the copy.
+//! Every server receives every request, but not at the same time, so a former leader cannot tell
+//! whether its successor has served a request. The former leader therefore passes on a copy of each
+//! request that it receives in the first seconds after the transfer. The successor serves whichever
+//! arrives first, the original or the copy.
 //!
 //! ```text
 //! $JSC.PASSED.<peer id of the successor>.<subject of the request>    with the header `Leader-Term`
 //! ```
 //!
-//! A server that would not recognize the pair, such as the Go server, is not subscribed there.
+//! A server that would not match a copy with its original, such as the Go server, does not
+//! subscribe to this subject.
 //!
-//! A late purge would remove what its client has published after giving up on it. So a leader that
-//! was deposed passes nothing on: it may have been suspended, with old requests in its inbox.
+//! A late purge would remove messages that the client published after it gave up on the purge. A
+//! leader that lost its leadership involuntarily therefore passes nothing on: it may have been
+//! suspended with old requests in its inbox.
 //!
-//! Invariant: a copy is served only in the first seconds of the term after a hand-over, and only by
-//! a leader that remembers all requests of that term.
+//! Invariant: a copy is served only in the first seconds of the term that follows a leadership
+//! transfer, and only by a leader that remembers all requests of that term.
 
 use super::relay;
 use crate::raft::Time;
@@ -25,11 +29,12 @@ use jetstream::shard::Incoming;
 use xxhash_rust::xxh64::xxh64;
 
 const PREFIX: &str = "$JSC.PASSED.";
-/// The header of a copy, with the only term in which it may be served.
+/// The header that marks a copy. Its value is the only term in which the copy may be served.
 const TERM: &str = "Leader-Term";
-/// How long a former leader passes requests on, and how long a new one takes them.
+/// How long a former leader passes requests on, and how long a new leader accepts the copies.
 const PASSES_FOR: Time = Time::from_secs(2);
-/// A leader remembers so many of the first requests of its term. After those it serves no copies.
+/// The number of requests that a leader remembers from the start of its term. After this many
+/// requests, the leader serves no more copies.
 const MAX_REMEMBERED: usize = 256;
 
 /// A request that a leader has served.
@@ -39,7 +44,8 @@ struct Served {
     is_copy: bool,
 }
 
-/// The latest term in which this server has led a group; see the module.
+/// The latest term in which this server has led a group, with the first requests that the server
+/// served in that term.
 #[derive(Default)]
 pub(crate) struct LedTerm {
     term: Term,
@@ -62,12 +68,13 @@ impl LedTerm {
         self.ended_at = Some(now);
     }
 
-    /// Whether this server has led the group, and does so no more.
+    /// Returns whether this server has led the group but no longer does.
     pub(crate) fn has_ended(&self) -> bool {
         self.ended_at.is_some()
     }
 
-    /// Returns the copy of a request for the successor, if this server has just handed over.
+    /// Returns a copy of `request` for the successor. Returns `None` unless this server has just
+    /// transferred its leadership and has not served the request itself.
     pub(super) fn copy_for_successor(
         &self,
         request: &Incoming,
@@ -88,7 +95,8 @@ impl LedTerm {
         Some(Incoming { header: header.into(), ..request.clone() })
     }
 
-    /// Decides whether this leader serves a request, and remembers it if so.
+    /// Returns whether this leader should serve a request. Early in the term, remembers an admitted
+    /// request so that its copy or original is not served too.
     pub(super) fn admit(&mut self, request: &Incoming, now: Time) -> bool {
         let is_copy = is_copy(request);
         let Some(id) = id_of(request) else { return !is_copy };
@@ -108,19 +116,19 @@ impl LedTerm {
     }
 }
 
-/// Whether a request comes from a former leader.
+/// Returns whether a request is a copy that a former leader has passed on.
 pub(super) fn is_copy(request: &Incoming) -> bool {
     headers::value(&request.header, TERM).is_some()
 }
 
-/// Identifies a request by the reply subject that its client's server has made up for it. A gateway
-/// puts a prefix before that.
+/// Identifies a request by the reply subject that the client's server generated for it, ignoring
+/// any prefix that a gateway has added.
 fn id_of(request: &Incoming) -> Option<u64> {
     let start = memchr::memmem::rfind(&request.reply, b"_R_.")?;
     Some(xxh64(request.reply.get(start..)?, 0))
 }
 
-/// The subjects on which a server gets copies.
+/// Returns the wildcard subject on which a server receives copies.
 pub(crate) fn subjects(own: PeerId) -> String {
     format!("{PREFIX}{own}.>")
 }
@@ -132,7 +140,8 @@ pub(super) fn send(copy: &Incoming, successor: PeerId, cx: &mut ClusterContext<'
     relay::publish(&cx.settings.system_account, &message, cx.out);
 }
 
-/// Returns the copy that a message carries, if it is on one of the [`subjects`].
+/// Returns the copy that a message carries, or `None` if the message is not a copy on one of the
+/// [`subjects`].
 pub(crate) fn unpack(subject: &str, message: &Incoming) -> Option<Incoming> {
     let (_, original) = subject.strip_prefix(PREFIX)?.split_once('.')?;
     is_copy(message).then(|| Incoming { subject: original.to_owned().into(), ..message.clone() })

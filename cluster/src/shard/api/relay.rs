@@ -1,18 +1,19 @@
 //! Relays local clients' requests to the other servers, and the replies back.
 //!
-//! Requests go out in the system account, with a header that identifies the client and a reply
-//! subject of this server. The relay forwards the first reply on that subject to the client. Around
-//! a change of leader, two servers may both reply.
+//! Requests are published in the system account, with a header that identifies the client and a
+//! reply subject of this server. The relay forwards only the first reply to the client, because two
+//! servers may both reply during a leader change.
 //!
-//! The reply to a creation travels in the system account and the interest of the new stream or
-//! consumer in the client's, over another connection. The reply waits here for that interest, or
-//! the client's first publish would find no responders.
+//! The reply to a create request travels in the system account. The interest of the new stream or
+//! consumer travels in the client's account, over another connection. The relay holds the reply
+//! until the interest arrives; otherwise the client's first publish would find no responders.
 //!
-//! While a cluster starts, a request may find no route, or no server that knows its asset yet. So
-//! the relay keeps a copy of those that clients send when they reconnect, to be repeated.
+//! While a cluster starts, a request may find no route, or no server that knows its asset yet. The
+//! relay therefore keeps a copy of the requests that clients send on reconnecting, so that these
+//! requests can be repeated.
 //!
 //! Invariant: a client gets at most one reply to a request, and no account displaces the requests
-//! of another.
+//! of another account.
 
 use super::inbox::{Inbox, RequestId};
 use super::interest_barrier::InterestBarrier;
@@ -27,23 +28,25 @@ use jetstream::util::random::Random;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long the relay waits for a reply. Some arrive only when a restore or a move is done.
+/// How long the relay waits for a reply. Some replies arrive only when a restore or a move is done.
 const TIMEOUT: Time = Time::from_secs(120);
-/// The memory of one account's requests that wait for replies; beyond it, its oldest is dropped.
+/// The memory limit for one account's requests that wait for replies. Beyond the limit, the
+/// account's oldest request is dropped.
 const MAX_ACCOUNT_BYTES: usize = 8 << 20;
-/// What a request takes besides its reply subject.
+/// The memory charged for a request in addition to its reply subject.
 const OVERHEAD: usize = 256;
 
 /// How often the replies that wait for interest are checked.
 const CHECK_INTERVAL: Time = Time::from_millis(1);
 
-/// How often an unanswered request is repeated, and for how long: the timeout of most clients.
+/// The interval at which an unanswered request is repeated. Repeats end after `REPEAT_FOR`, which
+/// is the timeout of most clients.
 const REPEAT_INTERVAL: Time = Time::from_millis(500);
 const REPEAT_FOR: Time = Time::from_secs(5);
-/// The requests that one turn repeats.
+/// The maximum number of requests to repeat in one turn.
 const MAX_REPEATED: usize = 64;
 
-/// How often a request without a reply is repeated.
+/// How many times an unanswered request is repeated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Repeat {
     Once,
@@ -61,17 +64,17 @@ struct Repetition {
 struct Waiting {
     account: String,
     reply: Bytes,
-    /// See [`creates`].
+    /// Whether the request makes a server subscribe; see [`creates`].
     creates: bool,
-    /// The stream whose leader it has asked to step down.
+    /// The stream whose leader the client has asked to step down.
     steps_down: Option<String>,
     sent: Time,
     repetition: Option<Box<Repetition>>,
-    /// What it counts in [`AccountRequests::bytes`].
+    /// The bytes that this request adds to [`AccountRequests::bytes`].
     bytes: usize,
 }
 
-/// The numbers of an account's requests, the oldest first, and their memory.
+/// The ids of an account's waiting requests, oldest first, and the memory that the requests use.
 #[derive(Default)]
 struct AccountRequests {
     numbers: BTreeSet<RequestId>,
@@ -86,7 +89,7 @@ struct Held {
 }
 
 impl Held {
-    /// Sends the reply if its wait is over, and returns whether it did.
+    /// Sends the reply if the wait for interest is over. Returns whether the reply was sent.
     fn try_deliver(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         let is_over = self.barrier.poll(&self.client.account, &self.response.subject, cx);
         if is_over {
@@ -102,7 +105,7 @@ pub(crate) struct Relay {
     waiting: BTreeMap<RequestId, Waiting>,
     held: BTreeMap<RequestId, Held>,
     next_check: Time,
-    /// The waiting requests that have a [`Repetition`], by when it is due.
+    /// The waiting requests that have a [`Repetition`], ordered by due time.
     repetitions: BTreeSet<(Time, RequestId)>,
     accounts: BTreeMap<String, AccountRequests>,
 }
@@ -120,12 +123,13 @@ impl Relay {
         }
     }
 
-    /// The subject of all answers.
+    /// Returns the wildcard subject that matches all replies.
     pub(crate) fn subject(&self) -> &str {
         self.inbox.subject()
     }
 
-    /// Registers a client's request, and returns the reply subject to relay it with.
+    /// Registers a client's request, and returns the reply subject to use when relaying the
+    /// request. The result is empty if the request has no reply subject.
     pub(crate) fn expect(&mut self, account: &str, request: &Incoming, now: Time) -> Bytes {
         if request.reply.is_empty() {
             return Bytes::new();
@@ -138,7 +142,7 @@ impl Relay {
             .filter(|name| name.len() < OVERHEAD)
             .map(|name| String::from_utf8_lossy(name).into_owned());
 
-        // A copy, or the reply subject would keep its whole batch in memory.
+        // Copy the reply subject, because a slice would keep its whole batch in memory.
         let reply = Bytes::copy_from_slice(&request.reply);
         let own = self.accounts.entry(account.to_owned()).or_default();
         own.numbers.insert(id);
@@ -165,8 +169,9 @@ impl Relay {
         subject.into()
     }
 
-    /// Keeps a copy of a request that has just got its reply subject from [`Relay::expect`]. Half
-    /// of the account's room stays free, so that copies do not displace requests.
+    /// Keeps a copy of a request for repeating. The request must have just received its reply
+    /// subject from [`Relay::expect`]. No copy is kept if the account would use more than half of
+    /// its memory limit, so that copies do not displace requests.
     pub(crate) fn keep_copy(&mut self, outbound: &Incoming, repeat: Repeat) {
         let Some(id) = self.inbox.request_of(&outbound.reply) else { return };
         let Some(client) = self.waiting.get_mut(&id) else { return };
@@ -186,7 +191,8 @@ impl Relay {
         self.repetitions.insert((due, id));
     }
 
-    /// Returns the requests to repeat now. They are postponed unless the cluster `can_reply`.
+    /// Returns the requests to repeat now. If `can_reply` is false, the cluster cannot reply yet,
+    /// and the due requests are postponed.
     pub(crate) fn take_repetitions(&mut self, can_reply: bool, now: Time) -> Vec<Incoming> {
         let mut requests = Vec::new();
         for _ in 0..MAX_REPEATED {
@@ -225,7 +231,8 @@ impl Relay {
         Some(client)
     }
 
-    /// Forwards a reply to its client; `false` if the message is not for the relay.
+    /// Forwards a reply to its client. Returns `false` if the message is not addressed to the
+    /// relay.
     pub(crate) fn forward_reply(
         &mut self,
         response: &Incoming,
@@ -256,7 +263,8 @@ impl Relay {
         true
     }
 
-    /// When [`Relay::tick`] must next check the held replies, or a repetition is due.
+    /// Returns when [`Relay::tick`] must next check the held replies or a repetition is due,
+    /// whichever is earlier.
     pub(crate) fn deadline(&self) -> Option<Time> {
         let check = (!self.held.is_empty()).then_some(self.next_check);
         let repetition = self.repetitions.first().map(|(due, _)| *due);
@@ -277,7 +285,7 @@ impl Relay {
     }
 }
 
-/// A request as other servers receive it; `client` identifies the requester.
+/// Builds the request that the other servers receive. `client` identifies the requester.
 pub(crate) fn outbound(message: Incoming, reply: Bytes, client: &serde_json::Value) -> Incoming {
     let mut header = parser::headers::select(&message.header, &headers::RELAYED_TO_SYSTEM);
     headers::append(&mut header, headers::REQUEST_INFO, &client.to_string());
@@ -296,8 +304,8 @@ fn deliver(client: &Waiting, response: &Incoming, out: &mut dyn Host) {
     out.send(&client.account, ClientId::API, Outgoing { header: &response.header, ..message });
 }
 
-/// Whether a request makes a server subscribe: it creates or updates a stream or consumer, or
-/// starts a restore.
+/// Returns whether a request makes a server subscribe, because the request creates or updates a
+/// stream or consumer, or starts a restore.
 fn creates(subject: &[u8]) -> bool {
     let verbs = [
         "STREAM.CREATE.",
@@ -310,8 +318,8 @@ fn creates(subject: &[u8]) -> bool {
     verbs.iter().any(|verb| call.starts_with(verb.as_bytes()))
 }
 
-/// The subjects that a client may publish to as soon as it has the reply to a request that
-/// [`creates`] subscriptions.
+/// Returns the subjects to which a client may publish as soon as it receives `info`, the reply to a
+/// request that [`creates`] subscriptions.
 fn first_subjects(info: &[u8]) -> Option<Vec<String>> {
     let info: Value = serde_json::from_slice(info).ok()?;
     if let Some(chunks) = info.get("deliver_subject").and_then(Value::as_str) {
@@ -323,7 +331,7 @@ fn first_subjects(info: &[u8]) -> Option<Vec<String>> {
             info.get("name")?.as_str().filter(|_| config.get("deliver_subject").is_none())?;
         return Some(vec![format!("{PREFIX}CONSUMER.MSG.NEXT.{stream}.{name}")]);
     }
-    // The leader subscribes to the subjects in their order.
+    // The leader subscribes to the subjects in order, so checking the last subject is enough.
     let mut subjects = vec![literal(config.get("subjects")?.as_array()?.last()?.as_str()?)];
     if config.get("allow_direct") == Some(&Value::Bool(true)) {
         subjects.push(format!("{PREFIX}DIRECT.GET.{}._", config.get("name")?.as_str()?));
@@ -331,7 +339,7 @@ fn first_subjects(info: &[u8]) -> Option<Vec<String>> {
     Some(subjects)
 }
 
-/// The subjects whose interest a reply waits for, if there are any.
+/// Returns the subjects whose interest a reply must wait for, if any.
 fn next_subjects(client: &Waiting, reply: &[u8], cx: &ClusterContext<'_>) -> Option<Vec<String>> {
     if client.creates {
         return first_subjects(reply);
@@ -340,7 +348,7 @@ fn next_subjects(client: &Waiting, reply: &[u8], cx: &ClusterContext<'_>) -> Opt
     Some(vec![literal(stream.assignment.stream.config.subjects.last()?)])
 }
 
-/// A subject without wildcards that `filter` matches.
+/// Returns a subject without wildcards that matches `filter`.
 fn literal(filter: &str) -> String {
     let tokens =
         filter.split('.').map(|token| if matches!(token, "*" | ">") { "_" } else { token });

@@ -1,7 +1,8 @@
-//! The consumers that a backup must fetch, because the stream's leader does not have their state.
+//! Fetches the consumer states that a backup needs and that the stream's leader does not have.
 //!
-//! Their leaders are asked for their info, which Go servers answer too. An info does not say which
-//! messages are pending, so a consumer that has any is backed up at its ack floor.
+//! The stream's leader requests each consumer's info from the consumer's leader; Go servers answer
+//! this request too. An info does not say which messages are pending, so a consumer with pending
+//! messages is backed up at its ack floor.
 
 use crate::meta::assignment::ConsumerAssignment;
 use crate::raft::Time;
@@ -12,14 +13,17 @@ use jetstream::types::{SequencePair, StreamSequence};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// How often open requests are repeated: a consumer may be between two leaders.
+/// How often unanswered requests are repeated, because a consumer may be changing its leader.
 const REPEAT_INTERVAL: Time = Time::from_millis(250);
-/// The most open requests of one backup.
+/// The maximum number of unanswered requests for one backup.
 const MAX_REQUESTS: usize = 512;
-/// Asks our servers to add [`ConsumerState::stream_end`] to the info. A Go server ignores it.
+/// The request body, which asks our servers to add [`ConsumerState::stream_end`] to the info. A Go
+/// server ignores the body.
 pub(super) const REQUEST: &[u8] = br#"{"stream_end":true}"#;
 
-/// The states that one backup has fetched. Invariant: each was read after the backup was requested.
+/// The consumer states that one backup has fetched.
+///
+/// Invariant: each state was read after the backup was requested.
 pub(crate) struct RemoteConsumers {
     inbox: String,
     states: BTreeMap<String, ConsumerState>,
@@ -38,7 +42,8 @@ struct Info {
 }
 
 impl RemoteConsumers {
-    /// `inbox` is a subject of the system account that no other backup uses.
+    /// Creates an empty collection. `inbox` is a subject in the system account that no other backup
+    /// uses.
     pub(crate) fn new(inbox: String) -> RemoteConsumers {
         RemoteConsumers { inbox, states: BTreeMap::new(), open_requests: 0, repeat_at: Time::ZERO }
     }
@@ -48,7 +53,7 @@ impl RemoteConsumers {
         self.open_requests == 0 || self.repeat_at <= now
     }
 
-    /// Takes in a reply, if it is for this backup.
+    /// Records the consumer state in a reply, if the reply belongs to this backup.
     pub(crate) fn received(&mut self, subject: &str, json: &[u8]) {
         if subject == self.inbox
             && let Ok(Info { name, delivered, ack_floor, num_ack_pending, stream_end }) =
@@ -62,7 +67,8 @@ impl RemoteConsumers {
         }
     }
 
-    /// Returns all `wanted` consumers, or else requests the missing ones and names the first.
+    /// Returns the backups of all `wanted` consumers. If states are still missing, requests them
+    /// and returns the name of the first missing consumer as the error.
     pub(crate) fn collect(
         &mut self,
         wanted: &[&ConsumerAssignment],

@@ -1,6 +1,6 @@
-//! A request to the API, and the ways to reply to it.
+//! An API request, and the ways to reply to it.
 //!
-//! Invariant: every response that is sent here is also counted and audited.
+//! Invariant: every response that this module sends is also counted and audited.
 
 use crate::meta::assignment::Requester;
 use crate::meta::convergence::Asset;
@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// A request from a client of this server or of another one.
+/// An API request from a client of this server or of another server.
 pub(crate) struct Request<'a> {
     /// The account whose streams the request addresses.
     pub account: String,
@@ -43,7 +43,8 @@ impl PendingRequest {
         &self.message
     }
 
-    /// Calls `f` with the request, which decodes as it has before.
+    /// Decodes the stored request again and calls `f` with it. Decoding gives the same result as
+    /// the first time.
     pub(crate) fn resume(self, f: impl FnOnce(Request<'_>)) {
         if let Some(request) = Request::new(&self.message, self.info) {
             f(request);
@@ -72,18 +73,19 @@ impl<'a> Request<'a> {
         Some(Request { account: client.owner().to_owned(), subject, message, client, info })
     }
 
-    /// The reply subject, as assignments carry it.
+    /// Returns the reply subject in the form that assignments store.
     pub(crate) fn reply(&self) -> String {
         String::from_utf8_lossy(&self.message.reply).into_owned()
     }
 
-    /// Returns the client for an assignment that this request changes, whom the audit advisory
-    /// names. The client also tells the asset's account, so the system account leaves the `former`.
+    /// Returns the client to record in an assignment that this request changes; the audit advisory
+    /// names this client. The recorded client also determines the asset's account, so a request
+    /// from another account, such as the system account, keeps the `former` client.
     pub(super) fn client_in_place_of(&self, former: &Requester) -> Requester {
         if self.client.owner() == former.owner() { self.client.clone() } else { former.clone() }
     }
 
-    /// Decodes and checks the request, as a single server does.
+    /// Decodes and validates the request in the same way as a standalone server.
     pub(crate) fn parse(
         &self,
         call: &Call<'_>,
@@ -111,7 +113,7 @@ impl<'a> Request<'a> {
         value
     }
 
-    /// Decodes the body of an administration request, which only a cluster has.
+    /// Decodes the body of an administration request. Only clusters have such requests.
     pub(crate) fn read<T: DeserializeOwned + Default>(
         &self,
         shape: &'static Object,
@@ -120,7 +122,7 @@ impl<'a> Request<'a> {
         self.with_body(cx, |body| body.read(shape))
     }
 
-    /// Decodes a body that may be missing.
+    /// Decodes an optional body. Returns the default value if the body does not look like JSON.
     pub(crate) fn read_optional<T: DeserializeOwned + Default>(
         &self,
         shape: &'static Object,
@@ -129,7 +131,7 @@ impl<'a> Request<'a> {
         if looks_like_json(&self.message.payload) { self.read(shape, cx) } else { Ok(T::default()) }
     }
 
-    /// Decodes a body that must be there.
+    /// Decodes a required body. An empty body is a bad request.
     pub(crate) fn read_required<T: DeserializeOwned + Default>(
         &self,
         shape: &'static Object,
@@ -157,7 +159,7 @@ impl<'a> Request<'a> {
         self.respond(call.response_type(), outcome.err(), body, cx);
     }
 
-    /// Sends a response of that type, counts it and publishes its audit advisory.
+    /// Sends a response of type `kind`, counts the response and publishes its audit advisory.
     pub(crate) fn respond(
         &self,
         kind: String,
@@ -169,7 +171,7 @@ impl<'a> Request<'a> {
         self.send_and_record(&Response { kind, error, body }.to_json(), is_error, cx);
     }
 
-    /// Sends a response that is encoded already.
+    /// Sends an already encoded response, counts the response and publishes its audit advisory.
     pub(crate) fn send_and_record(&self, json: &[u8], is_error: bool, cx: &mut ClusterContext<'_>) {
         cx.send_response(&self.message.reply, json);
         let replied = CompletedRequest {
@@ -183,7 +185,7 @@ impl<'a> Request<'a> {
         cx.engine_context().record_response(&replied);
     }
 
-    /// Answers as the meta leader, if no server can answer for an asset.
+    /// Replies with an error, as the meta leader, if no server can reply for an asset.
     pub(crate) fn refuse_unavailable(
         &self,
         asset: &Asset,
@@ -194,7 +196,8 @@ impl<'a> Request<'a> {
         self.refuse_as_meta_leader(call, verdict, cx);
     }
 
-    /// Sends the error of a verdict on an asset, or an earlier one of the request itself.
+    /// Replies with the error in `verdict`, if any. An admission error of the request itself takes
+    /// precedence.
     pub(crate) fn refuse_as_meta_leader(
         &self,
         call: &Call<'_>,
@@ -202,7 +205,8 @@ impl<'a> Request<'a> {
         cx: &mut ClusterContext<'_>,
     ) {
         if let Err(error) = self.admission(cx).check(&self.message.header).and(verdict) {
-            // A successor may have created the asset, or reach its servers.
+            // An isolated leader's verdict may be stale: a successor may have created the asset, or
+            // may be able to reach the asset's servers.
             let is_isolated = cx.groups.is_isolated_leader(cx.meta.id(), cx.time);
             let error = if is_isolated { ErrorKind::ClusterNotAvail.into() } else { error };
             self.refuse(call, error, cx);
@@ -217,7 +221,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// The header in which the client's server says who is asking.
+/// Parses the `Nats-Request-Info` header, in which the client's server identifies the requester.
 pub(super) fn request_info(message: &Incoming) -> Option<Value> {
     serde_json::from_slice(headers::value(&message.header, headers::REQUEST_INFO)?).ok()
 }
@@ -239,8 +243,8 @@ pub(crate) fn audit_logged(
     cx.engine_context().record_response(&replied);
 }
 
-/// Audits the deletion of a stream or consumer that a client has asked for, once the meta group has
-/// committed it.
+/// Audits a client's deletion of a stream or consumer after the meta group has committed the
+/// deletion.
 pub(crate) fn audit_deletion(op: &Op, cx: &mut ClusterContext<'_>) {
     let (client, subject) = match op {
         Op::RemoveStream(gone) if !gone.reply.is_empty() => (&gone.client, &gone.subject),

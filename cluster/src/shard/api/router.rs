@@ -1,14 +1,15 @@
-//! Which server answers which request to the API.
+//! Decides which server answers each API request.
 //!
-//! Every server receives every request. The meta leader answers which assets exist, and plans
-//! changes; the leader of a stream or consumer answers for its state. A change that the meta leader
-//! has proposed is answered by the server that carries it out.
+//! Every server receives every request. The meta leader answers requests about which assets exist,
+//! and plans changes. The leader of a stream or consumer answers requests about that asset's state.
+//! When the meta leader has proposed a change, the server that carries out the change sends the
+//! reply.
 //!
-//! Within a server, the meta shard receives the requests. It forwards those for a stream's or
-//! consumer's leader to the stream's shard. That sends back what it cannot answer, if this server
-//! is the meta leader.
+//! Within a server, the meta shard receives all requests, and forwards requests for a stream or
+//! consumer leader to the stream's shard. If this server is the meta leader, the stream's shard
+//! sends back the requests that it cannot answer.
 //!
-//! Invariant: the requests that wait are bounded in number, and each in time.
+//! Invariant: both the number of waiting requests and the time that each request waits are bounded.
 
 use super::admin::Admin;
 use super::consumer::ConsumerApi;
@@ -50,12 +51,12 @@ use serde_json::Value;
 
 /// How long a request waits for the claims of its account, or for a leader.
 const REQUEST_WAIT: Time = Time::from_secs(2);
-/// The maximum number of requests that wait; further ones are served at once.
+/// The maximum number of waiting requests. Further requests are served without waiting.
 const MAX_WAITING: usize = 1_024;
-/// For so long after this server's start, others may be starting too.
+/// The period after this server's startup during which other servers may be starting too.
 const START_PERIOD: Time = Time::from_secs(30);
 
-/// What a request waits for.
+/// The condition that a request waits for.
 enum Awaited {
     /// This server has loaded the account.
     Account(String),
@@ -65,17 +66,19 @@ enum Awaited {
     Lead(Asset),
     /// The stream or consumer has a leader.
     Election(Asset),
-    /// The work queue has applied the removals that it had deferred, or has another leader.
+    /// The work queue has applied its deferred removals, or has a new leader.
     Removals(Asset),
-    /// The stream or consumer that this server has just led has a leader to pass the request to.
+    /// The stream or consumer that this server led until recently has a new leader, to which the
+    /// request can be passed.
     Successor(Asset),
-    /// This server, which the meta group has elected, has applied its log.
+    /// This server, which was elected meta leader, has applied its log.
     MetaLead,
-    /// This meta leader has more usable servers than this number, or [expects](expects_servers) none.
+    /// This meta leader has more than this number of usable servers, or [expects](expects_servers)
+    /// no more servers.
     Servers(usize),
-    /// The stream that scales down has chosen the peers that stay.
+    /// The stream that is scaling down has chosen which peers stay.
     Peers(Asset),
-    /// Other servers have sent the consumers for a backup of the stream.
+    /// Other servers have sent the consumer states for a backup of the stream.
     Consumers(Asset, RemoteConsumers),
 }
 
@@ -86,18 +89,19 @@ struct WaitingRequest {
     until: Time,
 }
 
-/// Whether a message without `Nats-Request-Info` is the request of a user of the system account.
+/// Returns whether a message without `Nats-Request-Info` is a request from a user of the system
+/// account.
 ///
-/// Go servers send those without an identity. Whatever else can appear in that account differs in
-/// its reply subject: traces, events and replies have none, and a request of another account has
-/// one that no client may use.
+/// Go servers send such requests without an identity. The reply subject distinguishes them from
+/// every other message that can appear in the system account: traces, events and replies have no
+/// reply subject, and a request from another account has a reply subject that no client may use.
 fn is_from_system_user(message: &Incoming) -> bool {
     let reply = &message.reply;
     !(reply.is_empty() || reply.starts_with(b"_R_.") || reply.starts_with(b"$JS.ACK."))
 }
 
-/// The stream or consumer whose leader answers a call. For the creation of a consumer see
-/// [`creates_direct_consumer`].
+/// Returns the stream or consumer whose leader answers a call, or `None` if no asset leader does.
+/// For the creation of a consumer, see [`creates_direct_consumer`].
 fn asset_of(call: &Call<'_>, account: &str) -> Option<Asset> {
     match *call {
         Call::Stream {
@@ -124,8 +128,8 @@ fn asset_of(call: &Call<'_>, account: &str) -> Option<Asset> {
     }
 }
 
-/// Whether a leader replies to a call from its own state. Other calls need a commit, which proves
-/// that it still leads.
+/// Returns whether a leader answers a call from its local state. Other calls need a commit, which
+/// proves that the leader still leads.
 fn is_read(call: &Call<'_>) -> bool {
     match call {
         Call::AccountInfo | Call::StreamNames | Call::StreamList => true,
@@ -142,7 +146,8 @@ fn is_read(call: &Call<'_>) -> bool {
     }
 }
 
-/// Whether a call asks for the info of a stream or consumer. Clients do so while others create it.
+/// Returns whether a call asks for the info of a stream or consumer. A client may ask while another
+/// client is creating the asset.
 fn is_info(call: &Call<'_>) -> bool {
     matches!(
         call,
@@ -151,7 +156,7 @@ fn is_info(call: &Call<'_>) -> bool {
     )
 }
 
-/// Whether no harm is done if two leaders of an asset both serve a call.
+/// Returns whether it is harmless for two leaders of an asset to both serve a call.
 fn is_repeatable(call: &Call<'_>) -> bool {
     is_info(call)
         || matches!(
@@ -161,7 +166,8 @@ fn is_repeatable(call: &Call<'_>) -> bool {
         )
 }
 
-/// How to repeat a local client's request that a starting cluster may drop; `None` for not at all.
+/// Returns how to repeat a local client's request that a starting cluster may drop, or `None` if
+/// the request is not repeated.
 ///
 /// After a reconnect, nats.js asks for its consumer's info, and nats.go replaces an ordered
 /// consumer. Both back off for long if they get no reply.
@@ -174,7 +180,7 @@ fn repeat_at_start(account: &str, request: &Incoming, cx: &ClusterContext<'_>) -
 
     let call = Call::parse(std::str::from_utf8(&request.subject).ok()?)?;
     if matches!(call, Call::ConsumerCreate { .. }) {
-        // Only once, because each costs an entry in the meta log.
+        // Repeat only once, because each request costs an entry in the meta log.
         return (is_recovering && creates_named_watcher(&request.payload)).then_some(Repeat::Once);
     }
     let stream = assignments.stream(account, call.stream());
@@ -204,8 +210,9 @@ impl RequestedConsumer {
     }
 }
 
-/// Whether the body asks for an ephemeral consumer with a name and without acknowledgements. A
-/// second request finds it, and one that comes after its deletion leaves nothing that lasts.
+/// Returns whether the body requests a named ephemeral consumer without acknowledgements. Such a
+/// request is safe to repeat: the repeat finds the existing consumer, or, if the consumer was
+/// deleted meanwhile, creates nothing permanent.
 fn creates_named_watcher(body: &[u8]) -> bool {
     RequestedConsumer::of(body).is_some_and(|config| {
         !config.name.is_empty()
@@ -228,20 +235,21 @@ fn admit_once(
     }
 }
 
-/// The id of `asset`, if it is a stream that this server leads and that has deferred removals.
+/// Returns the id of `asset` if the asset is a stream that this server leads and that has deferred
+/// removals.
 fn deferring_stream(asset: &Asset, cx: &ClusterContext<'_>) -> Option<StreamId> {
     let id = cx.engine.hosted(&asset.account, &asset.stream)?;
     (asset.consumer.is_none() && cx.engine.stream(id)?.has_deferred_removals()).then_some(id)
 }
 
-/// The consumer that a request asks to reset, if it is such a request.
+/// Returns the consumer that a request asks to reset, or `None` for any other request.
 fn consumer_to_reset(request: &Request<'_>) -> Option<Asset> {
     let (stream, consumer) =
         request.subject.strip_prefix("$JS.API.CONSUMER.RESET.")?.split_once('.')?;
     Some(asset(&request.account, stream, Some(consumer)))
 }
 
-/// Whether a server that joins or returns can remove the cause of a refusal.
+/// Returns whether the cause of an error can disappear when a server joins or comes back.
 fn is_for_lack_of_servers(error: &ApiError) -> bool {
     use ErrorKind::{ClusterNoPeers, ConsumerOffline, InsufficientResources, StreamOffline};
     [ClusterNoPeers, InsufficientResources, StreamOffline, ConsumerOffline]
@@ -257,16 +265,16 @@ pub(crate) struct Handlers<'a> {
     pub usage: &'a Usage,
 }
 
-/// The requests on their way through one shard; see the module.
+/// Routes the API requests that pass through one shard, and holds the requests that must wait.
 pub(crate) struct Router {
     relay: Relay,
     lists: Lists,
     admin: Admin,
     delayed: DelayedReplies,
     waiting: Vec<WaitingRequest>,
-    /// The budgets of accounts for what they send to this meta leader.
+    /// The per-account budgets for large requests to this meta leader.
     large_requests: LargeRequests,
-    /// The budgets of accounts for the replies that this server's clients ask for.
+    /// The per-account budgets for large replies to this server's clients.
     large_replies: LargeRequests,
 }
 
@@ -283,7 +291,7 @@ impl Router {
         }
     }
 
-    /// The subjects of the replies that the relay gets, and of those that lists and backups get.
+    /// Returns two reply subjects: the first for the relay, the second for lists and backups.
     pub(crate) fn subjects(&self) -> [&str; 2] {
         [self.relay.subject(), self.lists.subject()]
     }
@@ -292,17 +300,18 @@ impl Router {
         &mut self.admin
     }
 
-    /// The number of requests that wait.
+    /// Returns the number of waiting requests, including requests whose replies are delayed.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.len() + self.delayed.count()
     }
 
-    /// When [`Router::tick`] has something to do.
+    /// Returns when [`Router::tick`] must be called next, or `None` if nothing is pending.
     pub(crate) fn deadline(&self) -> Option<Time> {
         [self.relay.deadline(), self.lists.deadline()].into_iter().flatten().min()
     }
 
-    /// Ends the lists, and ends or repeats the relayed requests, that have waited long enough.
+    /// Finishes the lists that have timed out, and expires or repeats the relayed requests that are
+    /// due.
     pub(crate) fn tick(&mut self, to: &mut Handlers<'_>, cx: &mut ClusterContext<'_>) {
         self.lists.tick(cx);
         self.relay.tick(cx);
@@ -315,7 +324,7 @@ impl Router {
         }
     }
 
-    /// Goes on with a request to balance the cluster, if there is one.
+    /// Continues the pending request to balance the cluster, if any.
     pub(crate) fn tick_balance(
         &mut self,
         reconciler: &mut Reconciler,
@@ -324,8 +333,8 @@ impl Router {
         self.admin.balance_mut().tick(&mut self.lists, reconciler, cx);
     }
 
-    /// Handles another server's reply; `false` if the message is none that this shard has asked
-    /// for.
+    /// Handles a reply from another server. Returns `false` if the message is not addressed to one
+    /// of this router's reply subjects.
     pub(crate) fn on_reply(
         &mut self,
         subject: &str,
@@ -372,7 +381,7 @@ impl Router {
             None if is_administration => {
                 self.serve(&message, serde_json::json!({ "acc": account }), false, to, cx);
             }
-            // The system account has no streams; one server says so.
+            // The system account has no streams. Only the meta leader replies with the error.
             None if cx.meta.leads() => {
                 cx.engine.received(Target::Api, account, message, sender, cx.now, cx.out);
             }
@@ -380,7 +389,7 @@ impl Router {
         }
     }
 
-    /// Sends the request of a local client to all servers, this one included.
+    /// Sends a local client's request to all servers, including this server.
     fn relay_request(
         &mut self,
         account: &str,
@@ -395,7 +404,7 @@ impl Router {
         };
         members.remove("svc");
         if *members.entry("acc").or_insert_with(|| account.into()) != *account {
-            // The client's account imports the API of this one.
+            // The client's account imports the API of `account`.
             members.insert("svc".to_owned(), account.into());
         }
 
@@ -404,7 +413,7 @@ impl Router {
         let mut alternates = cx.nodes.clusters();
         alternates.retain(|cluster| cluster != own);
         if !alternates.is_empty() {
-            // Clusters without a gateway connection, such as those of leafnodes, come last.
+            // Clusters without a gateway connection, such as leafnode clusters, come last.
             let nearest = cx.out.nearest_clusters();
             let distance = |cluster: &String| nearest.iter().position(|other| other == cluster);
             alternates.sort_by_key(|cluster| distance(cluster).unwrap_or(usize::MAX));
@@ -445,8 +454,8 @@ impl Router {
         if !cx.shards.is_meta_shard() {
             return self.serve_request(&request, true, to, cx);
         }
-        // The stream's shard does not lead the asset. If no other server can, the meta leader says
-        // why.
+        // The stream's shard sent the request back because it does not lead the asset. If no other
+        // server can lead the asset either, the meta leader replies with the reason.
         if cx.meta.leads()
             && let Some(call) = Call::parse(request.subject)
             && let Some(asset) = asset_of(&call, &request.account)
@@ -504,8 +513,8 @@ impl Router {
         self.waiting.push(WaitingRequest { awaited, request, until });
     }
 
-    /// Holds a request that the meta leader would refuse with `error`, if a server that is arriving
-    /// may change the result. Returns whether the request waits.
+    /// Holds a request that the meta leader would reject with `error`, if an expected server may
+    /// change the result. Returns whether the request is held.
     fn hold_for_servers(
         &mut self,
         request: &Request<'_>,
@@ -556,7 +565,7 @@ impl Router {
                 return self.serve_unassigned_info(&asset, &call, request, may_wait, cx);
             }
 
-            // Decide this now: by the time the stream's shard has looked, a later request may have
+            // Decide now: by the time the stream's shard sees the request, a later request may have
             // created the asset.
             let is_known = |assignments: &Assignments| assignments.has(&asset);
             let is_unknown =
@@ -576,7 +585,7 @@ impl Router {
 
         let Some(call) = call.filter(|_| !is_copy(request.message)) else { return };
         if may_wait && !cx.meta.leads() && cx.meta.leader() == Some(cx.own) {
-            // The other servers leave the reply to this one already.
+            // The other servers already expect this server to reply.
             return self.wait(request, Awaited::MetaLead, cx);
         }
         if let Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } = call
@@ -584,7 +593,8 @@ impl Router {
             && cx.meta.leads()
             && cx.meta.planned().is_choosing_peers(account, stream)
         {
-            // On a peer that leaves, the consumer would have to move while it delivers.
+            // If the consumer were placed on a departing peer, it would have to move while it
+            // delivers.
             let awaited = Awaited::Peers(crate::shard::control::asset(account, stream, None));
             return self.wait(request, awaited, cx);
         }
@@ -603,10 +613,11 @@ impl Router {
         }
     }
 
-    /// A request for the info of an asset whose assignment this server has not applied.
+    /// Serves a request for the info of an asset whose assignment this server has not applied.
     ///
-    /// Until the assignment is committed, the meta leader replies that there is no such asset.
-    /// After that it leaves the reply to the peers, so those wait for the entries that they have.
+    /// Until the assignment is committed, the meta leader replies that the asset does not exist.
+    /// After the commit, the meta leader leaves the reply to the asset's peers, so each follower
+    /// first waits until it has applied the meta entries that it has received.
     fn serve_unassigned_info(
         &mut self,
         asset: &Asset,
@@ -667,7 +678,7 @@ impl Router {
         }
 
         if may_wait && is_repeatable(&call) && assets.awaits_leader(&asset, cx) {
-            // Nobody would answer.
+            // No server would reply during the election.
             return self.wait(request, Awaited::Election(asset), cx);
         }
         if may_wait
@@ -681,14 +692,15 @@ impl Router {
             && assets.leads_asset(&asset, cx.engine)
             && !assets.serves_reads(&asset, cx)
         {
-            // The followers may only be slow. If they have another leader, its reply comes first.
+            // The followers may only be slow. If they have elected another leader, that leader's
+            // reply arrives first.
             return self.wait(request, Awaited::Lead(asset), cx);
         }
         if may_wait
             && is_repeatable(&call)
             && let Some(stream) = deferring_stream(&asset, cx)
         {
-            // The reply would show messages that are acknowledged.
+            // The reply would include messages that have already been acknowledged.
             cx.with_stream(stream, |it, cx| it.flush_deferred(cx));
             return self.wait(request, Awaited::Removals(asset), cx);
         }
@@ -696,9 +708,9 @@ impl Router {
         self.serve_asset_request(&asset, &call, request, assets, cx);
     }
 
-    /// Holds a request that is not repeatable, if this server is the former leader of its asset,
-    /// has got it from that one (see [`passed_requests`]), or leads but may not serve yet. Returns
-    /// whether the request waits.
+    /// Holds a non-repeatable request in three cases: this server is the former leader of the
+    /// asset, has received the request from the former leader (see [`passed_requests`]), or leads
+    /// the asset but may not serve yet. Returns whether the request is held.
     fn hold_between_leaders(
         &mut self,
         asset: &Asset,
@@ -743,7 +755,8 @@ impl Router {
                 Awaited::Election(asset) | Awaited::Removals(asset)
                     if to.assets.successor(asset, cx).is_some() =>
                 {
-                    // When the request came, the successor may still have left it to this server.
+                    // Publish the request again: when it first arrived, the successor may still
+                    // have expected this server to reply.
                     request.resume(|it| {
                         relay::publish(&cx.settings.system_account, it.message, cx.out)
                     });
@@ -776,8 +789,8 @@ impl Router {
             } else if let Awaited::Consumers(stream, remote) = awaited {
                 request.resume(|it| self.back_up(stream, &it, remote, until, to.assets, cx));
             } else {
-                // A new meta leader can lack an account and several servers, one after the other.
-                // The deadline stays the same.
+                // A new meta leader may have to wait for an account and for several servers in
+                // turn. The request keeps its original deadline.
                 let may_wait = cx.time < until
                     && matches!(
                         awaited,
@@ -790,8 +803,8 @@ impl Router {
         }
     }
 
-    /// Starts a backup once this server has the state of every assigned consumer. Refuses it if
-    /// that takes longer than `until`.
+    /// Starts a backup when this server has the state of every assigned consumer. Rejects the
+    /// request if the states have not arrived by `until`.
     fn back_up(
         &mut self,
         stream: Asset,
@@ -839,7 +852,7 @@ impl Router {
         }
     }
 
-    /// Serves a request, or returns the reason to refuse it. A refused request proposes nothing.
+    /// Serves a request, or returns the reason to reject it. A rejected request proposes nothing.
     fn serve_as_meta_leader(
         &mut self,
         call: &Call<'_>,
@@ -877,7 +890,7 @@ impl Router {
                 let kind = call.response_type();
                 self.delayed.hold(meta, Until::Applied, request, kind, paused, cx);
             }),
-            // These go to an asset's leader (`asset_of`), or to `Admin::serve`.
+            // These commands go to an asset's leader (`asset_of`) or to `Admin::serve`.
             Command::StreamInfo(_)
             | Command::PurgeStream(_)
             | Command::GetMessage(_)
@@ -891,8 +904,8 @@ impl Router {
         }
     }
 
-    /// A request for the leader of a stream or consumer. Other servers answer only when the leader
-    /// cannot.
+    /// Serves a request for the leader of a stream or consumer. Other servers reply only when the
+    /// leader cannot.
     fn serve_asset_request(
         &mut self,
         asset: &Asset,
@@ -948,7 +961,8 @@ impl Router {
                     Command::StepDown(body) => assets.step_down(group, body, cx),
                     _ => Err(ErrorKind::BadRequest.into()),
                 });
-                // The next request for a consumer waits through the election by itself.
+                // A consumer's reply need not be delayed, because the next request for the consumer
+                // waits for the election anyway.
                 match group.filter(|_| outcome.is_ok() && asset.consumer.is_none()) {
                     Some(id) => self.delayed.hold(
                         id,
@@ -969,7 +983,7 @@ impl Router {
             Call::Stream { call: StreamCall::Snapshot, .. } => {
                 let has_old_peers = cx.meta_members().iter().any(|peer| cx.nodes.is_old(*peer));
                 cx.engine_context().set_old_peers(has_old_peers);
-                // The engine reports what is wrong with a request.
+                // If the request is invalid, the engine reports the error.
                 if matches!(request.parse(call, cx), Ok(Command::Snapshot(Ok(it))) if !it.no_consumers)
                 {
                     let remote = RemoteConsumers::new(self.lists.new_inbox());
@@ -1008,7 +1022,8 @@ fn account_info(
     let mut info = info.ok_or(ErrorKind::NotEnabledForAccount)?;
 
     if !info.tiers.is_empty() {
-        // A consumer counts in the tier of its own replicas.
+        // A consumer counts in the tier of its own replica count, which may differ from its
+        // stream's.
         info.tiers.values_mut().for_each(|tier| tier.consumers = 0);
         for stream in cx.meta.assignments().streams(&request.account) {
             for found in stream.consumers.values() {
@@ -1027,9 +1042,9 @@ fn account_info(
     Ok(())
 }
 
-/// Whether a request is for a consumer that exists only on the leader of its stream, as those of
-/// mirrors and sources do. On an interest stream or work queue they decide which messages stay, so
-/// they are assigned like any other.
+/// Returns whether a request creates a consumer that exists only on the leader of its stream, as
+/// the consumers of mirrors and sources do. On an interest stream or work queue, such consumers
+/// decide which messages are retained, so they are assigned like any other consumer.
 fn creates_direct_consumer(stream: &str, request: &Request<'_>, cx: &ClusterContext<'_>) -> bool {
     let body = &request.message.payload;
     // Most consumers are not direct; avoid decoding their requests twice.

@@ -1,7 +1,7 @@
 //! The meta leader's handling of requests that create, change and delete streams.
 //!
-//! Invariant: a request is checked against the planned assignments, and one that is refused
-//! proposes nothing.
+//! Invariant: a request is checked against the planned assignments, and a rejected request proposes
+//! nothing.
 
 use super::request::Request;
 use crate::meta::assignment::{Proposed, Requester, StreamAssignment};
@@ -21,7 +21,7 @@ use jetstream::config::StreamConfig;
 use jetstream::shard::Planned;
 use std::sync::Arc;
 
-/// The meta leader's work on one request about a stream.
+/// Serves a single request about a stream on the meta leader.
 pub(super) struct StreamApi<'a> {
     request: &'a Request<'a>,
     reconciler: &'a mut Reconciler,
@@ -54,7 +54,7 @@ impl<'a> StreamApi<'a> {
         Ok(())
     }
 
-    /// Places a new stream.
+    /// Chooses the peers for a new stream, and returns the stream's assignment.
     fn assign_new_stream(
         &mut self,
         config: StreamConfig,
@@ -80,7 +80,8 @@ impl<'a> StreamApi<'a> {
         self.reconfigure(&old, config, None, cx)
     }
 
-    /// Proposes a stream's new configuration with the change of peers that it needs.
+    /// Proposes a stream's new configuration, together with any change of peers that the
+    /// configuration requires.
     pub(super) fn reconfigure(
         &mut self,
         old: &StreamAssignment,
@@ -130,7 +131,7 @@ impl<'a> StreamApi<'a> {
         Ok(())
     }
 
-    /// `STREAM.PEER.REMOVE` and `STREAM.PEER.EVACUATE`.
+    /// Serves `STREAM.PEER.REMOVE` and `STREAM.PEER.EVACUATE`: replaces `peer` with another server.
     pub(super) fn remove_peer(
         &mut self,
         stream: &str,
@@ -171,7 +172,7 @@ impl<'a> StreamApi<'a> {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
 
-        // A backup of a sealed stream is restored as one.
+        // A backup of a sealed stream is restored as a sealed stream.
         let sealed = std::mem::take(&mut config.sealed);
         let (Planned::New(mut planned) | Planned::There(mut planned)) =
             cx.engine.context(cx.now, cx.out).plan_stream(catalogue, account, &config, false)?;
@@ -200,7 +201,7 @@ impl<'a> StreamApi<'a> {
     }
 }
 
-/// The peer of `group` that a request names, by server name or by peer id.
+/// Returns the peer of `group` that a request names by server name or by peer id.
 pub(crate) fn find_peer(group: &Group, peer: &str) -> Result<PeerId, ApiError> {
     let mut candidates = [Some(peer_id(peer)), peer_of(peer)].into_iter().flatten();
     candidates.find(|peer| group.involves(*peer)).ok_or(ErrorKind::ClusterPeerNotMember.into())
@@ -230,8 +231,8 @@ pub(crate) fn new_assignment(
     StreamAssignment::new(client, created, config, group, sync)
 }
 
-/// While a single replica moves from or to a server of version 2.14, any further assignment makes
-/// that server stop replicating.
+/// Fails while a single replica is moving from or to a server of version 2.14, because any further
+/// assignment would make that server stop replicating.
 fn check_single_replica_is_at_rest(
     stream: &StreamAssignment,
     cx: &ClusterContext<'_>,
