@@ -1,15 +1,16 @@
-//! Makes this server's streams and consumers follow their assignments.
+//! Creates, updates and removes this server's streams and consumers so that they match their
+//! assignments.
 //!
 //! Changes are queued and carried out a few at a time, in order for each stream. Changes to a
-//! stream whose store is busy wait without blocking other streams. The streams of an account that
-//! is not loaded are queued again when it loads.
+//! stream whose store is busy wait without blocking other streams. If an account is not loaded, its
+//! streams are queued again when the account loads.
 //!
-//! A change that has started a job or needs more turns is [`Poll::Pending`]. It is then carried out
-//! again from its beginning, because the assignments and the stream may have changed meanwhile. So
-//! each of its steps finds out whether it is done already.
+//! A change that has started a job or needs more turns returns [`Poll::Pending`]. The change is
+//! later carried out again from the beginning, because the assignments and the stream may have
+//! changed meanwhile. Each step of a change therefore checks whether it has already been done.
 //!
-//! Invariant: a change is repeated until it is carried out in full, and a scale-down deletes a log
-//! only after the asset's own files hold its state.
+//! Invariant: a change is repeated until it has been carried out in full, and a scale-down deletes
+//! a log only after the asset's own files hold the asset's state.
 
 use super::changes::Origin;
 use super::failures::Failures;
@@ -41,9 +42,9 @@ use jetstream::types::StreamSequence;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::{Poll, ready};
 
-/// Assets that are opened or removed in one turn.
+/// The maximum number of assets to open or remove in one turn.
 const CHANGES_PER_TURN: usize = 8;
-/// Changes that are looked at in one turn, if most of them must wait.
+/// The maximum number of changes to examine in one turn, which matters when most changes must wait.
 const BLOCKED_PER_TURN: usize = 1_024;
 /// How long changes wait for the claims of their account.
 const ACCOUNT_WAIT: Time = Time::from_secs(4);
@@ -55,7 +56,7 @@ fn stream_of(change: &Change) -> Asset {
     asset(account, stream, None)
 }
 
-/// The stream or consumer that a change is about.
+/// Returns the stream or consumer that a change affects.
 fn asset_of(change: &Change) -> Asset {
     let mut changed = stream_of(change);
     if let Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _) = change {
@@ -67,33 +68,35 @@ fn asset_of(change: &Change) -> Asset {
 /// The circumstances of one attempt to carry out a change.
 struct Attempt {
     origin: Origin,
-    /// The asset was assigned before this server started.
+    /// Whether the asset was assigned before this server started.
     is_starting: bool,
-    /// The job of [`sync_first`] has ended.
+    /// Whether the job of [`sync_first`] has ended.
     has_synced: bool,
     /// See [`Hosting::host_queued`].
     is_settling: bool,
-    /// Why the job of the last attempt has failed.
+    /// The error of the previous attempt's job, if the job failed.
     failed_job: Option<ApiError>,
 }
 
 impl Attempt {
-    /// Whether an assignment shows that a scale-down was called off. One that is read at the start
-    /// may be older than the scale-down.
+    /// Returns whether an assignment shows that a scale-down was cancelled. An assignment that is
+    /// read at startup does not count, because it may be older than the scale-down.
     fn keeps_log(&self, group: &Group) -> bool {
         group.peers.len() > 1 && !self.is_starting
     }
 }
 
-/// Carries out the changes of the [`ChangeQueue`](super::changes::ChangeQueue); see the module.
+/// Carries out the changes in the [`ChangeQueue`](super::changes::ChangeQueue), so that the streams
+/// and consumers of this shard match their assignments.
 #[derive(Default)]
 pub(crate) struct Hosting {
-    /// The errors of jobs, until their changes are carried out again.
+    /// The errors of failed jobs, kept until the jobs' changes are carried out again.
     failed_jobs: BTreeMap<Asset, ApiError>,
-    /// The logs that consumers have left, by engine id. Each stays until its consumer's state is
-    /// saved.
+    /// The logs that consumers no longer use, by engine id. Each log is kept until its consumer's
+    /// state is saved.
     retired_logs: BTreeMap<ConsumerId, String>,
-    /// Accounts with streams on this server that are not loaded, and when to ask for each again.
+    /// The accounts that have streams on this server but are not loaded, and when to request each
+    /// account again.
     missing_accounts: BTreeMap<String, Time>,
     /// Accounts with running streams.
     accounts: BTreeSet<String>,
@@ -125,14 +128,15 @@ impl Hosting {
         self.restores.follow(&mut self.failures, assets, cx);
     }
 
-    /// Forgets what has followed from the assignments of a meta group that this server has left.
+    /// Forgets the state derived from the assignments of a meta group that this server has left.
     pub(crate) fn reset(&mut self) {
         let Hosting { mut failures, restores, .. } = std::mem::take(self);
         failures.reset_backoff();
         *self = Hosting { failures, restores, ..Hosting::default() };
     }
 
-    /// Carries out a bounded number of queued changes. `is_settling` is for [`Replicas::reassign`].
+    /// Carries out a bounded number of queued changes. `is_settling` is passed on to
+    /// [`Replicas::reassign`].
     ///
     /// [`Replicas::reassign`]: crate::shard::replica::Replicas::reassign
     pub(crate) fn host_queued(
@@ -167,8 +171,8 @@ impl Hosting {
                 if followed.is_pending()
                     || cx.engine.openings().is_opening(&stream.account, &stream.stream)
                 {
-                    // The change is carried out again soon, and not before the store is open or
-                    // closed.
+                    // Retry the change soon, but not before the store has finished opening or
+                    // closing.
                     cx.changes.block(stream, change, origin, cx.time);
                 }
 
@@ -211,7 +215,7 @@ impl Hosting {
             && (since < cx.time || cx.out.load_account(&stream.account))
     }
 
-    /// Puts changes that need not wait any longer back in front of the queue.
+    /// Moves blocked changes that no longer need to wait back to the front of the queue.
     pub(crate) fn retry_blocked(&mut self, cx: &mut ClusterContext<'_>) {
         cx.changes.blocked_streams().into_iter().for_each(|stream| self.unblock(stream, cx));
     }
@@ -253,10 +257,11 @@ impl Hosting {
         }
     }
 
-    /// Queues the streams again whose assignments have failed, or those of their consumers.
+    /// Queues a stream again when the retry of its failed assignment, or of a consumer's failed
+    /// assignment, is due.
     pub(crate) fn retry_failures(&mut self, cx: &mut ClusterContext<'_>) {
         for Asset { account, stream, .. } in self.failures.take_due(cx.time) {
-            // A restore that has failed must not come back as an empty stream.
+            // A failed restore must not come back as an empty stream.
             let assigned = cx.meta.assignments().stream(&account, &stream);
             if assigned.is_some_and(|found| !lacks_archive(&found.assignment, cx))
                 && cx.engine.accounts().is_enabled(&account)
@@ -266,14 +271,15 @@ impl Hosting {
         }
     }
 
-    /// Forgets the retired logs of consumers that were closed before their state was saved. The
-    /// files stay: they may be the only copy of that state, and are orphans otherwise.
+    /// Forgets the retired logs of consumers that were closed before their state was saved. The log
+    /// files are kept, because they may be the only copy of that state. If they are not needed,
+    /// they are orphans.
     pub(crate) fn forget_closed_consumers(&mut self, cx: &ClusterContext<'_>) {
         self.retired_logs.retain(|id, _| cx.engine.consumer(*id).is_some());
     }
 
-    /// Clears the failures that a change ends. Returns why the assignment that it replaces had
-    /// failed.
+    /// Clears the failures that a change supersedes. Returns the reason why the replaced assignment
+    /// failed, if it did.
     fn forget_failures(&mut self, change: &Change) -> Option<String> {
         let changed = asset_of(change);
         if let Change::NoStream(..) = change {
@@ -339,7 +345,7 @@ impl Hosting {
                 } else if cx.engine.hosted(account, name).is_some()
                     && self.failures.get(&stream).is_none()
                 {
-                    // Its consumers were skipped while it did not run.
+                    // The stream's consumers were skipped while the stream was not running.
                     cx.requeue(account, Some(name));
                 }
                 followed
@@ -368,11 +374,12 @@ impl Hosting {
         let (account, name) = (new.account(), new.name());
         let stream = asset(account, name, None);
 
-        // The confirmed assignment follows, and reports files that cannot be used.
+        // The confirmed assignment comes later, and reports any files that cannot be used.
         if attempt.origin == Origin::Unconfirmed && is_stored_as_assigned(new, cx) != Ok(true) {
             return Poll::Ready(());
         }
-        // The last peer is removed like any other, so that its clients follow their consumers.
+        // The last peer is removed like any other peer, so that its clients follow their consumers
+        // to the new server.
         let is_removed = !new.group.has(cx.own)
             && old.is_some_and(|old| old.group.has(cx.own) && new.has_started_over_since(old));
         if attempt.origin != Origin::Unconfirmed && !is_removed {
@@ -400,7 +407,8 @@ impl Hosting {
             }
         }
 
-        // A replica that is tried again must still leave the first election to the restoring peer.
+        // A replica whose assignment is retried must still leave the first election to the
+        // restoring peer.
         if attempt.origin != Origin::Log
             && !new.group.scale_up
             && self.restores.awaits_peer(&stream)
@@ -424,7 +432,8 @@ impl Hosting {
             match hosted {
                 Ok(id) => {
                     self.accounts.insert(account.to_owned());
-                    // Between the assignments of two snapshots, the stream may have moved.
+                    // Compare only changes from the log: between two snapshots, the stream may have
+                    // moved with its messages.
                     if let Some(old) = old.filter(|_| attempt.origin == Origin::Log)
                         && !old.group.shares_peer_with(&new.group)
                     {
@@ -444,7 +453,8 @@ impl Hosting {
         })
     }
 
-    /// Opens or updates a stream, and joins or leaves its group. Returns its id in the engine.
+    /// Opens or updates a stream, and joins or leaves its group. Returns the stream's id in the
+    /// engine.
     fn host_stream(
         &mut self,
         new: &StreamAssignment,
@@ -505,7 +515,7 @@ impl Hosting {
                     emptied.set_emptied(cx.now);
                 }
 
-                // Where there are other peers, the group's next leader reports the loss.
+                // If the group has other peers, its next leader reports the loss.
                 let has_no_copy =
                     || !is_replica || (group.peers.len() == 1 && has_log(group, cx) == Ok(false));
                 if is_new && is_restart && has_no_copy() {
@@ -566,8 +576,7 @@ impl Hosting {
             if cx.with_stream(id, StreamEntry::spawn_replicate).unwrap_or(false) {
                 return Poll::Pending;
             }
-            // An assignment that has failed is tried again, so a full disk only delays the
-            // scale-up.
+            // A failed assignment is retried, so a full disk only delays the scale-up.
             let replicated = cx.try_with_stream(id, StreamEntry::replicate_stream);
             replicated.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
             assets.join_stream(id, new, attempt.is_starting, cx);
@@ -576,7 +585,8 @@ impl Hosting {
     }
 
     /// Reopens a bounded number of an unreplicated stream's consumers, and starts the stream after
-    /// the last one: it must know which consumers need a message before it accepts one.
+    /// the last consumer is open. The stream must know which consumers need a message before it
+    /// accepts messages.
     fn reopen_consumers(
         &mut self,
         stream: StreamId,
@@ -595,7 +605,7 @@ impl Hosting {
         };
         for change in consumers.drain(..consumers.len().min(CHANGES_PER_TURN)) {
             if let Change::Consumer(consumer, _) = change {
-                // The consumer's own change follows, and finishes what is pending.
+                // The consumer's own change comes later, and finishes any pending work.
                 let _ = self.follow_consumer(&consumer, None, &attempt, assets, cx);
             }
         }
@@ -608,8 +618,8 @@ impl Hosting {
         }
     }
 
-    /// Moves a consumer's state from a log that ends with this server as its only member to the
-    /// consumer's files, and only then deletes the log.
+    /// Saves a consumer's state to the consumer's files after a scale-down has left this server as
+    /// the only member of the group, and only then deletes the log.
     fn retire_consumer_log(
         &mut self,
         id: ConsumerId,
@@ -625,8 +635,9 @@ impl Hosting {
         {
             let marked = || file.read().map_err(|error| ErrorKind::ConsumerCreate.with(error));
             if !group.is_replicated() || (log != group.name && marked()?.as_ref() == Some(&log)) {
-                // Acknowledgements that the log has yet to commit would be lost with it. This server
-                // keeps leading meanwhile, or `unreplayed_log` would wait for another election.
+                // Acknowledgements that are not committed yet would be lost with the log. This
+                // server keeps leading while they drain; otherwise `unreplayed_log` would wait for
+                // another election.
                 if cx.groups.raft(number).is_some_and(|raft| raft.members().peers == [cx.own]) {
                     cx.with_stream(id, |it, cx| it.drain_consumer(id, cx));
                     ready!(ready_if(cx.engine.consumer(id).is_none_or(ConsumerEntry::is_drained)));
@@ -677,7 +688,7 @@ impl Hosting {
                 Ok(Some(stored)) if stored.created.to_timestamp() > new.created.to_timestamp() => {
                     return Poll::Ready(());
                 }
-                // The files may be those of a newer consumer. The confirmed assignment follows.
+                // The files may belong to a newer consumer. The confirmed assignment comes later.
                 Err(error @ Unusable::Unreadable(_)) => {
                     cx.with_stream(stream, |it, cx| {
                         it.set_consumer_offline(&new.name, Some(error), cx)
@@ -703,7 +714,7 @@ impl Hosting {
         let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.own));
         let grown = grown.map(|group| ConsumerAssignment { group, ..new.clone() });
         let new = grown.as_ref().unwrap_or(new);
-        // Only the request that creates a consumer chooses its start.
+        // Only the request that creates a consumer chooses the consumer's start position.
         let is_creation = old.is_none() && !new.reply.is_empty();
         self.host_consumer(stream, new, is_creation, attempt, assets, cx).map(|hosted| match hosted
         {
@@ -716,7 +727,8 @@ impl Hosting {
         })
     }
 
-    /// Opens or updates a consumer, and joins or leaves its group. Returns its id in the engine.
+    /// Opens or updates a consumer, and joins or leaves its group. Returns the consumer's id in the
+    /// engine.
     fn host_consumer(
         &mut self,
         stream: StreamId,
@@ -749,7 +761,8 @@ impl Hosting {
         });
         let is_restart = attempt.is_starting && cx.started_after(new.created.to_timestamp());
         let start = if is_restart && config.mem_storage {
-            // It loses its state at every restart, and would repeat all messages each time.
+            // A consumer in memory loses its state at every restart, and would otherwise redeliver
+            // all messages each time.
             (initial, cx.engine.entry(stream).map(StreamEntry::last_at_open))
         } else {
             (initial, (is_restart || !is_creation).then_some(StreamSequence::ZERO))
@@ -768,7 +781,8 @@ impl Hosting {
             ready!(convert_consumer(id, is_replica, || Ok(()), cx))?;
         }
         match running {
-            // The reply shows the count. A replica's waits in `send_replies`.
+            // The reply shows the number of pending messages, so wait for the count. The reply for
+            // a replicated consumer waits in `send_replies`.
             _ if !is_replica => {
                 let is_counting = cx.engine.consumer(id).is_some_and(ConsumerEntry::is_counting);
                 ready!(ready_if(!(was_running && is_counting)));
@@ -780,7 +794,7 @@ impl Hosting {
     }
 }
 
-/// As [`StreamEntry::convert_consumer`], with the error for the client.
+/// Like [`StreamEntry::convert_consumer`], but returns an API error for the client.
 fn convert_consumer(
     id: ConsumerId,
     is_replica: bool,
@@ -793,7 +807,8 @@ fn convert_consumer(
     converted.map_err(|error| ErrorKind::ConsumerCreate.with(error))
 }
 
-/// Whether a stream's files match this assignment, which then cannot be badly out of date.
+/// Returns whether a stream's files match an assignment. If they match, the assignment cannot be
+/// badly out of date.
 fn is_stored_as_assigned(
     assignment: &StreamAssignment,
     cx: &ClusterContext<'_>,
@@ -805,8 +820,8 @@ fn is_stored_as_assigned(
     let (account, name) = (assignment.account(), assignment.name());
     let stored = cx.engine.stored_stream(account, name)?;
 
-    // A stream that is opened without one of its consumers would remove the messages that only this
-    // one needs.
+    // A stream that is opened without one of its consumers would remove the messages that only the
+    // missing consumer needs.
     let is_assigned =
         |consumer: &String| cx.meta.assignments().consumer(account, name, consumer).is_some();
     Ok(has_log(group, cx)?
@@ -818,8 +833,9 @@ fn is_stored_as_assigned(
         }))
 }
 
-/// Checks that a replica's files are its own before their damaged metadata is replaced. The group's
-/// log proves that: it is created only after an earlier stream of this name was set aside.
+/// Checks that the stored files belong to the assigned replica before their corrupt metadata is
+/// replaced. The existence of the group's log proves ownership, because the log is created only
+/// after any earlier stream with the same name was set aside.
 fn check_owner(assignment: &StreamAssignment, cx: &mut ClusterContext<'_>) -> Result<(), Unusable> {
     match cx.engine.stored_stream(assignment.account(), assignment.name()) {
         Ok(_) | Err(Unusable::Incomplete(_)) => Ok(()),
@@ -831,15 +847,16 @@ fn check_owner(assignment: &StreamAssignment, cx: &mut ClusterContext<'_>) -> Re
     }
 }
 
-/// Whether the group needs no stored log or has one.
+/// Returns whether a group has a log on disk or does not need a log on disk.
 fn has_log(group: &Group, cx: &ClusterContext<'_>) -> Result<bool, Unusable> {
     Ok(!group.is_replicated()
         || group.storage == StorageType::Memory
         || cx.engine.files().exists(&cx.log_dir(&group.name))?)
 }
 
-/// Defers the start of an unreplicated consumer while its stream's replica cannot be read.
-/// Returns whether it did. Replicated consumers wait in `ConsumerReplica::start_delivering`.
+/// Defers the start of an unreplicated consumer while its stream's replica cannot be read. Returns
+/// whether the change was deferred. Replicated consumers wait in
+/// `ConsumerReplica::start_delivering` instead.
 fn try_defer(
     change: &Change,
     origin: Origin,
@@ -867,8 +884,9 @@ fn try_defer(
 
     assets.replicas_mut().update_status(group, cx);
     let Some(replica) = cx.engine.stream(id) else { return false };
-    // A stored consumer has chosen its start, so it can run without a leader, unless it must
-    // read its pending messages. A stream that removes what no consumer needs must know it.
+    // A stored consumer has already chosen its start position, so it can run without a leader
+    // unless it must read its pending messages. A stream that removes the messages that no consumer
+    // needs must know about the consumer.
     let is_ordered = consumer.consumer.config.max_ack_pending_per_subject().is_some();
     let can_resume =
         (replica.replica_status().is_consistent && !is_ordered) || replica.removes_acknowledged();
@@ -887,8 +905,9 @@ fn try_defer(
     true
 }
 
-/// Starts a job that syncs a stream and clears its [`ScaleDownMarker`], if the assignment needs
-/// that. The replica applies nothing until the change is repeated, so nothing is left to sync then.
+/// Starts a job that syncs a stream and clears its [`ScaleDownMarker`], if the assignment requires
+/// a sync. The replica applies no entries until the change is repeated, so the repeated change has
+/// nothing left to sync.
 fn sync_first(
     id: StreamId,
     new: &StreamAssignment,
@@ -906,7 +925,8 @@ fn sync_first(
 
     let key = StreamKey::new(new.account(), new.name());
     let sync = move |store: &mut dyn Store| {
-        // The change repeats both steps, and so meets their errors.
+        // Errors can be ignored here, because the change repeats both steps and handles their
+        // errors.
         let _ = store.sync().and_then(|_| file.clear());
         Some(ShardEvent::Ready(key))
     };
@@ -915,7 +935,8 @@ fn sync_first(
     ready_if(!is_frozen)
 }
 
-/// Lets a stream's replica apply entries again. Returns whether [`sync_first`] had stopped it.
+/// Lets a stream's replica apply entries again. Returns whether [`sync_first`] had stopped the
+/// replica.
 fn thaw(stream: &Asset, assets: &mut Assets, cx: &ClusterContext<'_>) -> bool {
     let id = cx.engine.hosted(&stream.account, &stream.stream);
     id.and_then(|id| assets.stream_replica_mut(id)).is_some_and(|it| it.set_frozen(false))
@@ -941,7 +962,7 @@ fn follow_stream_removal(
     let hosted = cx.engine.hosted(gone.account(), gone.name());
     let created = hosted.and_then(|id| cx.engine.stream(id).map(Stream::created));
     if created.is_some_and(|created| created != gone.created.to_timestamp()) {
-        // The local stream is a newer one with the same name.
+        // The local stream is a newer stream with the same name.
         return Poll::Ready(());
     }
 
@@ -975,8 +996,9 @@ fn follow_consumer_removal(
     }
 }
 
-/// The group of an asset's [`ScaleDownMarker`], if it must run in place of the `assigned` one:
-/// until this server leads it, and so has applied the whole log.
+/// Returns the group named in an asset's [`ScaleDownMarker`] if that group must run instead of the
+/// `assigned` group. The marked group runs until this server leads it, which shows that the whole
+/// log has been applied.
 fn unreplayed_log(
     asset: &Asset,
     assigned: &Group,

@@ -1,7 +1,7 @@
-//! The changes of assignments that this shard has not carried out yet.
+//! The queue of assignment changes that this shard has not carried out yet.
 //!
-//! Invariant: the changes of one stream leave the queue in their order. A stream that must wait
-//! holds up no other.
+//! Invariant: the changes of a stream leave the queue in their original order. A stream that must
+//! wait does not block other streams.
 
 use crate::meta::Change;
 use crate::meta::convergence::Asset;
@@ -22,23 +22,25 @@ pub(crate) enum Origin {
     Unconfirmed,
 }
 
-/// Changes that wait behind the first one, which cannot be carried out yet.
+/// The waiting changes of one stream. The first change cannot be carried out yet, and blocks the
+/// rest.
 struct Blocked {
     since: Time,
     changes: VecDeque<(Change, Origin)>,
 }
 
-/// The changes of assignments that this shard has yet to carry out, in order for each stream.
+/// The assignment changes that this shard has not carried out yet, in order for each stream.
 #[derive(Default)]
 pub(crate) struct ChangeQueue {
     queued: VecDeque<(Change, Origin)>,
-    /// Unreplicated streams that were opened, by their ids, with the consumers that they still wait
-    /// for.
+    /// The unreplicated streams that have been opened, each with the consumers that must be opened
+    /// before the stream starts.
     reopening: VecDeque<(StreamId, VecDeque<Change>)>,
     /// The changes that wait, by stream.
     blocked: BTreeMap<Asset, Blocked>,
-    /// By stream and name: the latest change of each consumer that waits for the stream's replica.
-    /// These block no other change, because that may be the one that restores the stream's quorum.
+    /// The latest change of each consumer that is waiting for its stream's replica, by stream and
+    /// consumer name. A deferred change blocks no other change, because a later change may restore
+    /// the stream's quorum.
     deferred: BTreeMap<Asset, BTreeMap<String, (Change, Origin)>>,
 }
 
@@ -60,45 +62,45 @@ impl ChangeQueue {
         !self.blocked.is_empty()
     }
 
-    /// Whether changes of a stream or of its consumers wait.
+    /// Returns whether any change to a stream or its consumers is blocked.
     pub(crate) fn is_blocked(&self, account: &str, stream: &str) -> bool {
         self.has_blocked() && self.blocked.contains_key(&asset(account, stream, None))
     }
 
-    /// Lets a change wait, behind those of its stream that wait already.
+    /// Blocks a change, behind the changes of its stream that are already blocked.
     pub(crate) fn block(&mut self, stream: Asset, change: Change, origin: Origin, now: Time) {
         let new = || Blocked { since: now, changes: VecDeque::new() };
         self.blocked.entry(stream).or_insert_with(new).changes.push_back((change, origin));
     }
 
-    /// The streams whose changes wait.
+    /// Returns the streams that have blocked changes.
     pub(crate) fn blocked_streams(&self) -> Vec<Asset> {
         self.blocked.keys().cloned().collect()
     }
 
-    /// The change that the others of a stream wait behind, and since when.
+    /// Returns the first blocked change of a stream, and the time at which it was blocked.
     pub(crate) fn first_blocked(&self, stream: &Asset) -> Option<(Change, Time)> {
         let blocked = self.blocked.get(stream)?;
         Some((blocked.changes.front()?.0.clone(), blocked.since))
     }
 
-    /// Puts the waiting changes of a stream back in front of the queue.
+    /// Moves the blocked changes of a stream back to the front of the queue.
     pub(crate) fn unblock(&mut self, stream: &Asset) {
         let changes = self.blocked.remove(stream).into_iter().flat_map(|blocked| blocked.changes);
         changes.rev().for_each(|change| self.queued.push_front(change));
     }
 
-    /// Sets the change of a consumer aside until its stream's replica can be read.
+    /// Defers a consumer's change until the replica of the consumer's stream can be read.
     pub(crate) fn defer(&mut self, stream: Asset, consumer: &str, change: Change, origin: Origin) {
         self.deferred.entry(stream).or_default().insert(consumer.to_owned(), (change, origin));
     }
 
-    /// Drops a consumer's deferred change. Returns whether there was one.
+    /// Drops a consumer's deferred change. Returns whether the consumer had a deferred change.
     pub(crate) fn drop_deferred(&mut self, stream: &Asset, consumer: &str) -> bool {
         self.deferred.get_mut(stream).and_then(|it| it.remove(consumer)).is_some()
     }
 
-    /// Puts the deferred changes of a stream's consumers before all later ones.
+    /// Queues the deferred changes of a stream's consumers ahead of all later changes.
     pub(crate) fn resume_deferred(&mut self, account: &str, stream: &str) {
         let stream = asset(account, stream, None);
         let Some(deferred) = self.deferred.remove(&stream) else { return };

@@ -1,8 +1,8 @@
-//! `emptied.db`: the record that a stream has started again without its messages.
+//! The file `emptied.db`, which records that a stream has restarted without its messages.
 //!
-//! The next start finds sound files, so only this one keeps the problem `stream_emptied` on the
-//! list. It is not synced, because a server that has lost its disk writes one for each stream while
-//! it holds the shard. A Go server ignores it.
+//! The next startup finds intact stream files, so only this file keeps the `stream_emptied` problem
+//! on the list. The file is not synced, because a server that has lost its disk writes a file for
+//! each stream while holding the shard's lock. A Go server ignores the file.
 
 use crate::shard::ClusterContext;
 use jetstream::config::StorageType;
@@ -11,7 +11,7 @@ use jetstream::problem::Kind;
 use jetstream::shard::{Level, Shard, StreamId};
 use std::path::PathBuf;
 
-/// Has a stream report that it was emptied, also after a restart.
+/// Makes a stream report that it was emptied, and saves the report so that it survives a restart.
 pub(crate) fn record(id: StreamId, cause: String, cx: &mut ClusterContext<'_>) {
     let saved = cx.engine.stream(id).map(|stream| stream.encode_loss(&cause, cx.now));
     if let Some((path, saved)) = path_of(id, cx.engine).zip(saved)
@@ -23,7 +23,7 @@ pub(crate) fn record(id: StreamId, cause: String, cx: &mut ClusterContext<'_>) {
     cx.record_damage(id, Kind::StreamEmptied, cause);
 }
 
-/// Has a stream that was just opened report what an earlier run has recorded.
+/// Makes a newly opened stream report the loss that an earlier run recorded, if any.
 pub(crate) fn recall(id: StreamId, cx: &mut ClusterContext<'_>) {
     let Some(path) = path_of(id, cx.engine) else { return };
     let Some(saved) = cx.engine.disk().read_if_exists(&path).transpose() else { return };
@@ -37,7 +37,7 @@ pub(crate) fn recall(id: StreamId, cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// The file of a stream; one in memory has none.
+/// Returns the path of a stream's `emptied.db`, or `None` for a stream in memory.
 fn path_of(id: StreamId, engine: &Shard) -> Option<PathBuf> {
     let stream = engine.stream(id).filter(|it| it.config().storage == StorageType::File)?;
     let dir = engine.files().stream_dir(stream.account(), &stream.config().name);

@@ -1,8 +1,8 @@
-//! The assignments that this shard could not carry out. `/healthz` shows them; the meta leader's
-//! side is [`crate::shard::meta::results`].
+//! Tracks the assignments that this shard could not carry out, which `/healthz` shows. For the meta
+//! leader's side, see [`crate::shard::meta::results`].
 //!
-//! Invariant: a failure stays until its assignment is tried again or removed, and the waits between
-//! tries grow while any is left.
+//! Invariant: a failure is kept until its assignment is retried or removed, and the delay between
+//! retries grows while any failure remains.
 
 use super::local_id;
 use super::replies::Reply;
@@ -15,25 +15,25 @@ use jetstream::shard::{Announcement, Level};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How soon assignments that have failed are tried again, at first and at least. The disk may have
-/// been full.
+/// The initial and the maximum delay before failed assignments are retried. A retry can succeed,
+/// for example, if the disk was full.
 const FAILURE_RETRY: (Time, Time) = (Time::from_secs(2), Time::from_secs(300));
-/// How long new assets avoid a server that could not create a store. That stream is removed, so the
-/// server would stay the least loaded one, and fail the next creation too.
+/// How long new assets avoid a server that could not create a store. The failed stream is removed,
+/// so the server would otherwise remain the least loaded server and fail the next creation too.
 const AVOIDED_FOR: Time = Time::from_secs(60);
 
 /// The assignments that this shard could not carry out, with the reasons.
 #[derive(Default)]
 pub(crate) struct Failures {
     reasons: BTreeMap<Asset, String>,
-    /// When the failed assignments are tried next, and how long that wait is.
+    /// The time of the next retry, and the current delay between retries.
     retry: Option<(Time, Time)>,
     /// The end of [`AVOIDED_FOR`].
     avoided_until: Time,
 }
 
 impl Failures {
-    /// Why an assignment could not be carried out.
+    /// Returns the reason why an asset's assignment could not be carried out, if it failed.
     pub(crate) fn get(&self, asset: &Asset) -> Option<&str> {
         self.reasons.get(asset).map(String::as_str)
     }
@@ -43,7 +43,8 @@ impl Failures {
         &self.reasons
     }
 
-    /// The error for a request about an asset that cannot run here, and has no other server.
+    /// Returns the error for a request about an asset that failed to run on this server and has no
+    /// other peer. Returns `None` for any other asset.
     pub(crate) fn offline_error(
         &self,
         wanted: &Asset,
@@ -60,7 +61,7 @@ impl Failures {
         }
     }
 
-    /// Whether the creation of a store has failed lately.
+    /// Returns whether this shard has recently failed to create a store.
     pub(crate) fn cannot_create_stores(&self, now: Time) -> bool {
         now < self.avoided_until
     }
@@ -69,7 +70,8 @@ impl Failures {
         self.reasons.insert(asset, reason);
     }
 
-    /// Logs a failure, and reports it to the meta leader if a client waits.
+    /// Records and logs a failure. Also reports the failure to the meta leader if a client is
+    /// waiting for a reply.
     pub(crate) fn report(
         &mut self,
         asset: &Asset,
@@ -101,7 +103,8 @@ impl Failures {
         cx.out.send_system(subject, report.to_string().as_bytes());
     }
 
-    /// Clears the failure of an assignment that is replaced, and returns it.
+    /// Clears the failure of an assignment that is being replaced. Returns the reason for the
+    /// failure, if any.
     pub(crate) fn forget(&mut self, asset: &Asset) -> Option<String> {
         self.reasons.remove(asset)
     }
@@ -111,12 +114,12 @@ impl Failures {
         self.reasons.retain(|failed, _| failed.account != account || failed.stream != stream);
     }
 
-    /// Starts again with the shortest wait.
+    /// Resets the delay between retries to its initial value.
     pub(crate) fn reset_backoff(&mut self) {
         self.retry = None;
     }
 
-    /// The streams to try again now, for their own failures or those of their consumers.
+    /// Returns the streams to retry now, because the stream or one of its consumers has failed.
     pub(crate) fn take_due(&mut self, now: Time) -> BTreeSet<Asset> {
         if self.reasons.is_empty() {
             self.reset_backoff();

@@ -1,16 +1,16 @@
-//! Pull requests and acknowledgements for consumers that have no leader at the moment.
+//! Holds pull requests and acknowledgements for consumers that currently have no leader.
 //!
-//! Only a consumer's leader subscribes to them. Between two leaders, the server on which such a
-//! message finds no subscription holds it, whether it has a replica or not, until a leader has
-//! subscribed. A former leader does the same with the statuses that end its pull requests, because
-//! a Go server refuses a repeated request while there is no leader. [`Unserved`] says what is sent
-//! then.
+//! Only a consumer's leader subscribes to these messages. During a leader change, the server on
+//! which a message finds no subscription holds the message until a new leader has subscribed, even
+//! if that server has no replica. A former leader also holds the status messages that end its pull
+//! requests, because a Go server rejects a repeated request while there is no leader. [`Unserved`]
+//! defines what is sent when the wait ends.
 //!
-//! A server that starts does not know its consumers yet. Until it does, its meta shard holds the
-//! requests for any consumer ([`StartFallback`]).
+//! A starting server does not know its consumers yet. Until it does, the meta shard holds the
+//! requests for all consumers ([`StartFallback`]).
 //!
-//! Invariant: a request is forwarded or ended, once. Those of a consumer are forwarded in
-//! order, and those of an account take at most [`MAX_BYTES`].
+//! Invariant: each request is either forwarded or ended, exactly once. A consumer's requests are
+//! forwarded in order, and an account's requests use at most [`MAX_BYTES`].
 
 use crate::meta::Change;
 use crate::meta::assignment::ConsumerAssignment;
@@ -28,17 +28,19 @@ use jetstream::consumer::{Failure, Unserved};
 use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Several elections. The owner of a pull request then repeats the request.
+/// How long a request is held, which is enough for several elections. After this time, the owner of
+/// a pull request repeats the request.
 const MAX_WAIT: Time = Time::from_secs(5);
-/// The bytes of one account's requests on a shard: some 25,000 pulls or acknowledgements.
+/// The maximum size of one account's held requests on a shard: about 25,000 pulls or
+/// acknowledgements.
 const MAX_BYTES: usize = if cfg!(test) { 256 << 10 } else { 8 << 20 };
-/// How often leaders are looked for, and for how many consumers each time.
+/// How often the shard checks for leaders. Each check covers up to `MAX_CHECKED` consumers.
 const INTERVAL: Time = Time::from_millis(5);
 const MAX_CHECKED: usize = 256;
-/// How long a client that has reconnected may pull again by itself, before it gets the status that
-/// ends its former request. The owner of the new request withholds that status.
+/// How long a reconnected client has to send a new pull request before it gets the status that ends
+/// its previous request. The owner of the new request then withholds that status.
 const RECONNECT_GRACE: Time = Time::from_millis(500);
-/// How often the inbox of a client that is away is looked up.
+/// How often the shard checks whether a disconnected client has subscribed to its inbox again.
 const AWAY_INTERVAL: Time = Time::from_millis(100);
 
 struct Held {
@@ -49,7 +51,7 @@ struct Held {
     away_at: Option<Time>,
 }
 
-/// The held requests of one shard; see the module.
+/// The pull requests and acknowledgements that one shard holds until their consumers have leaders.
 #[derive(Default)]
 pub(crate) struct HeldRequests {
     by_consumer: BTreeMap<Asset, Vec<Held>>,
@@ -60,11 +62,11 @@ pub(crate) struct HeldRequests {
     pub start: StartFallback,
 }
 
-/// Has the meta shard get the requests for unknown consumers, until all stream shards have set
-/// their [`Fallbacks`].
+/// Directs requests for unknown consumers to the meta shard at startup, until all stream shards
+/// have set their [`Fallbacks`].
 #[derive(Default)]
 pub(crate) struct StartFallback {
-    /// The accounts in which it is set.
+    /// The accounts in which the fallback is set.
     accounts: BTreeSet<String>,
     is_over: bool,
 }
@@ -83,7 +85,8 @@ impl StartFallback {
         }
     }
 
-    /// Records that this stream shard has started, or ends the fallback when all have.
+    /// On a stream shard, records whether the shard has finished starting. On the meta shard,
+    /// removes the fallback after all stream shards have started.
     pub(crate) fn check(&mut self, cx: &mut ClusterContext<'_>) {
         if self.is_over {
             return;
@@ -102,15 +105,16 @@ impl StartFallback {
     }
 }
 
-/// Has a shard get the requests that find no leader, for as long as their consumer is assigned.
+/// Directs requests that find no leader to this shard, for as long as their consumer is assigned.
 #[derive(Default)]
 pub(super) struct Fallbacks {
-    /// Accounts with consumers that this server has not loaded. It does when a client comes.
+    /// The accounts that have consumers but are not loaded on this server. The server loads an
+    /// account when one of its clients connects.
     unloaded: BTreeSet<String>,
 }
 
 impl Fallbacks {
-    /// Follows a change of the assignments.
+    /// Sets or removes a consumer's fallbacks after an assignment change.
     pub(super) fn follow(&mut self, change: &Change, cx: &mut ClusterContext<'_>) {
         let (Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _)) = change else {
             return;
@@ -128,7 +132,7 @@ impl Fallbacks {
         }
     }
 
-    /// Catches up with the consumers of the accounts that were loaded since the last call.
+    /// Sets the fallbacks for the consumers of accounts that were loaded since the last call.
     pub(super) fn follow_accounts(&mut self, cx: &mut ClusterContext<'_>) {
         self.unloaded.retain(|account| {
             let mut streams = cx.meta.assignments().streams(account);
@@ -156,8 +160,9 @@ fn set_fallbacks(
     out.set_fallback(account, &next_subscription(stream, name), exists && !config.is_push());
     out.set_fallback(account, &ack_address(stream, name), takes_acks);
 
-    // A leafnode sends pull requests for the API's subscription, but would drop acknowledgements
-    // between two leaders. One that hosts the consumer itself must not send them all to its hub.
+    // A leafnode forwards pull requests because of the API's subscription, but would drop
+    // acknowledgements during a leader change. A leafnode that hosts the consumer itself must not
+    // send all acknowledgements to its hub.
     let group = &assignment.group;
     let cluster = nodes.cluster_of(&group.cluster, &group.peers);
     let is_announced = takes_acks
@@ -167,7 +172,7 @@ fn set_fallbacks(
 }
 
 impl HeldRequests {
-    /// When [`HeldRequests::tick`] has something to do; `None` if no request is held.
+    /// Returns when [`HeldRequests::tick`] must be called next, or `None` if no request is held.
     pub(crate) fn deadline(&self) -> Option<Time> {
         (!self.turns.is_empty()).then_some(self.due)
     }
@@ -192,7 +197,8 @@ impl HeldRequests {
         self.hold(consumer, Unserved::of(message), cx);
     }
 
-    /// Holds a request until its consumer has a leader, or ends it if there is no room.
+    /// Holds a request until its consumer has a leader. Fails the request if its account has
+    /// reached the size limit.
     pub(crate) fn hold(&mut self, consumer: Asset, request: Unserved, cx: &mut ClusterContext<'_>) {
         let account = &consumer.account;
         let bytes = self.bytes_by_account.get(account).unwrap_or(&0) + request.size();
@@ -212,7 +218,8 @@ impl HeldRequests {
         self.by_consumer.entry(consumer).or_default().push(held);
     }
 
-    /// Forwards the requests whose consumers have leaders, and ends those that wait in vain.
+    /// Forwards the requests whose consumers have leaders, and ends the requests that have timed
+    /// out or cannot succeed.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         if self.deadline().is_none_or(|due| cx.time < due) {
             return;
@@ -223,14 +230,15 @@ impl HeldRequests {
         }
     }
 
-    /// Forwards or ends all requests, because the server stops.
+    /// Forwards or ends all held requests at shutdown.
     pub(crate) fn stop(&mut self, cx: &mut ClusterContext<'_>) {
         for _ in 0..self.turns.len() {
             self.check_next(Time::MAX, cx);
         }
     }
 
-    /// Checks the consumer whose turn it is. Only requests that may wait beyond `limit` stay.
+    /// Checks the next consumer in turn. Requests whose deadline is at or before `limit` are
+    /// forwarded or ended in any case.
     fn check_next(&mut self, limit: Time, cx: &mut ClusterContext<'_>) {
         let Some(consumer) = self.turns.pop_front() else { return };
         let Some(requests) = self.by_consumer.get_mut(&consumer) else { return };
@@ -261,7 +269,8 @@ impl HeldRequests {
 }
 
 impl Held {
-    /// Whether the client is away or has only just returned, as after a crash of its own server.
+    /// Returns whether the client is disconnected or has only just reconnected, for example after
+    /// its server crashed.
     fn waits_for_client(&mut self, account: &str, now: Time, out: &dyn Host) -> bool {
         if self.away_at.is_none_or(|at| at + AWAY_INTERVAL <= now)
             && self.request.awaited_reply().is_some_and(|reply| !out.has_interest(account, reply))
@@ -274,7 +283,8 @@ impl Held {
     fn end(self, consumer: &Asset, leader: Result<(), Failure>, cx: &mut ClusterContext<'_>) {
         let account = &consumer.account;
         let waited = cx.time.saturating_sub(self.since);
-        // Not from the stream's client, which does not get its own messages: this server may lead.
+        // Do not send as the stream's client, which does not receive its own messages: this server
+        // may be the new leader.
         let from = ClientId::API;
         match leader {
             Ok(()) => self.request.forward(|it| _ = cx.out.send(account, from, it)),
@@ -302,7 +312,7 @@ fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure>
     }
 
     let (group, _) = cx.meta.assigned_group(consumer, cx.nodes).ok_or(Failure::Deleted)?;
-    // A server in lame duck mode counts as offline, but is just moving its watchers.
+    // A server in lame duck mode counts as offline, but is still running and moving its watchers.
     let runs = |peer| cx.nodes.is_online(peer) || cx.has_extensions(peer);
     let is_down = !group.is_replicated() && !group.peers.iter().any(|peer| runs(*peer));
     Err(if is_down { Failure::ServerDown } else { Failure::NoLeader })

@@ -1,8 +1,8 @@
-//! Which groups this server leads: step-downs on request, lame duck mode, observers, broken routes,
-//! and spreading leaders after a restart.
+//! Controls which groups this server leads: requested step-downs, lame duck mode, observers, broken
+//! routes, and leader balancing after a restart.
 //!
-//! Invariant: after a change of whether this server may lead, each group concerned is among the
-//! unchecked or the pending ones until it has followed.
+//! Invariant: when this server gains or loses the permission to lead, each affected group stays in
+//! the unchecked set or the pending queue until the change has been applied to the group.
 
 use super::Assets;
 use crate::meta::nodes::peer_id;
@@ -15,45 +15,49 @@ use jetstream::config::Placement;
 use jetstream::shard::{GroupId, Level};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Leader balancing starts this long after a server joins, by which time it has opened its groups.
+/// Leader balancing starts this long after a server joins, by which time the server has opened its
+/// groups.
 const BALANCE_AFTER: Time = Time::from_secs(3);
-/// Balancing ends this long after its start or its last transfer. Otherwise leaders stay where
-/// operators put them.
+/// Balancing ends this long after its start or its last transfer. Outside this period, leaders stay
+/// where operators put them.
 const BALANCE_FOR: Time = Time::from_secs(60);
-/// A server transfers a group if, of the groups it shares with a peer, it leads this many more than
-/// the peer, and one more for each so many groups in use. Among thousands, chance makes more of a
-/// difference than that.
+/// A server transfers a group if it leads at least this many more of their shared groups than a
+/// peer does. The threshold grows by 1 for every `GROUPS_PER_IMBALANCE` groups in use, because
+/// among thousands of groups chance alone causes larger differences.
 const IMBALANCE: i64 = 3;
 const GROUPS_PER_IMBALANCE: i64 = 50;
 
-/// A shard waits [`COUNT_INTERVAL`] for each so many groups before it counts them again, which
-/// takes milliseconds.
+/// For every this many groups, a shard waits one [`COUNT_INTERVAL`] before it counts leaders again,
+/// because counting takes milliseconds.
 const GROUPS_PER_COUNT: usize = 2_000;
-/// After each count, a shard hands over one more group for each so many groups, up to a limit: the
-/// server that has returned is still opening logs, and a transfer that takes too long ends in an
-/// election.
+/// After each count, a shard transfers one additional group for every this many groups, up to
+/// `MAX_BALANCED_PER_COUNT`. The limit exists because the restarted server is still opening logs,
+/// and a transfer that takes too long ends in an election.
 const GROUPS_PER_TRANSFER: usize = 100;
 const MAX_BALANCED_PER_COUNT: usize = 32;
 const COUNT_INTERVAL: Time = Time::from_millis(250);
 
-/// Of the quiescent groups that a shard must give up, it transfers so many at once, and so many
-/// more at each tick without a backlog of writes. Each keeps three servers busy for seconds. Those
-/// that are left at a stop elect as after a kill.
+/// The number of quiescent groups that a shard transfers at once when it must give up leadership.
+/// The shard transfers `TRANSFERS_PER_TICK` more at each tick without a backlog of writes. Each
+/// transfer keeps three servers busy for seconds. Groups that remain at shutdown hold an election,
+/// as after a crash.
 const FIRST_TRANSFERS: usize = if cfg!(test) { 8 } else { 256 };
 const TRANSFERS_PER_TICK: usize = if cfg!(test) { 2 } else { 32 };
 
-/// How long a lame duck expects successors. The members that it counts on may be gone unnoticed.
+/// How long a server in lame duck mode expects successors to take over. The wait is limited because
+/// the other members may have stopped unnoticed.
 const MAX_SUCCESSION: Time = Time::from_secs(1);
 
 /// How long a route must have been known as broken before each round of transfers.
 const BROKEN_ROUTE_INTERVAL: Time = Time::from_millis(2_500);
-/// The time between two such transfers of one group. Its successor may be an observer, or behind.
+/// The minimum time between two transfers of the same group for a broken route. A transfer can fail
+/// because the successor is an observer or lags.
 const BROKEN_ROUTE_RETRY: Time = Time::from_secs(20);
 
-/// The transfers of a server that has a broken route.
+/// The leadership transfers of a server that has a broken route.
 struct BrokenRoute {
     round_due: Time,
-    /// When each group was transferred, within [`BROKEN_ROUTE_RETRY`].
+    /// The time of each group's transfer, for transfers within the last [`BROKEN_ROUTE_RETRY`].
     transferred: BTreeMap<GroupId, Time>,
 }
 
@@ -62,23 +66,24 @@ struct Balancing {
     from: Time,
     until: Time,
     count_due: Time,
-    /// Each group is handed over once: the successor may be an observer that does not take it.
+    /// The groups already transferred. Each group is transferred only once, because the successor
+    /// may be an observer that declines.
     transferred: BTreeSet<GroupId>,
 }
 
-/// Why this server may not lead.
+/// Tracks the reasons why this server may not lead, and transfers leadership accordingly.
 #[derive(Default)]
 pub(crate) struct Leadership {
     lame_duck_since: Option<Time>,
-    /// The groups that have yet to follow a change of whether this server may lead.
+    /// The groups that have not been updated since this server's permission to lead changed.
     unchecked: BTreeSet<GroupId>,
-    /// Quiescent groups that this server still leads although it must not, those with clients
-    /// first.
+    /// The quiescent groups that this server still leads although it must not. Groups with clients
+    /// come first.
     pending: VecDeque<GroupId>,
     /// How many of the pending groups may be transferred now.
     allowed_transfers: usize,
-    /// This server extends another cluster's domain over a leafnode; the meta leader is in that
-    /// cluster.
+    /// Whether this server extends another cluster's domain over a leafnode connection. The meta
+    /// leader is then in the other cluster.
     is_meta_observer: bool,
     /// Accounts whose leafnode connection is down.
     observed_accounts: BTreeSet<String>,
@@ -101,7 +106,8 @@ impl Leadership {
         self.lame_duck_since.is_some()
     }
 
-    /// Whether this server has just entered lame duck mode, and another one is there to take over.
+    /// Returns whether this server has just entered lame duck mode and another server is online to
+    /// take over.
     pub(crate) fn expects_successors(&self, services: &Services, now: Time) -> bool {
         let own = &services.settings.server_name;
         self.lame_duck_since.is_some_and(|since| now < since + MAX_SUCCESSION)
@@ -123,7 +129,7 @@ impl Leadership {
         });
     }
 
-    /// Sets whether this server extends its hub's domain. Returns whether that is a change.
+    /// Sets whether this server extends its hub's domain. Returns whether the value changed.
     pub(crate) fn set_meta_observer(&mut self, observes: bool) -> bool {
         std::mem::replace(&mut self.is_meta_observer, observes) != observes
     }
@@ -146,22 +152,22 @@ impl Leadership {
             || account.is_some_and(|account| self.observed_accounts.contains(account))
     }
 
-    /// Makes this server an observer of a group, if it has to be one.
+    /// Makes this server an observer of a group if the server must not lead the group.
     pub(crate) fn apply_observer_rules(
         &self,
         id: GroupId,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
     ) {
-        // A group of one has no other member to lead it.
+        // A group with a single member has no other member that could lead.
         let has_others = cx.groups.raft(id).is_some_and(|raft| raft.members().cluster_size > 1);
         if has_others && self.must_observe(id, assets, cx) {
             assets.withdraw(id, cx);
         }
     }
 
-    /// Transfers leadership of all groups, and stops campaigning. The replicas keep running and
-    /// count towards quorums. Returns whether some groups are left for the next turn; see also
+    /// Transfers the leadership of all groups, and stops campaigning. The replicas keep running and
+    /// count towards quorums. Returns `true` if some groups remain for the next turn; see also
     /// [`FIRST_TRANSFERS`].
     pub(crate) fn enter_lame_duck(
         &mut self,
@@ -177,8 +183,8 @@ impl Leadership {
         self.check_observed(assets, cx)
     }
 
-    /// Makes the next groups follow a change of [`Leadership::must_observe`]. Returns
-    /// [`Leadership::has_work`].
+    /// Applies a change of [`Leadership::must_observe`] to the next batch of groups. Returns
+    /// [`Leadership::has_work`], which is `true` if another call is needed.
     pub(crate) fn check_observed(
         &mut self,
         assets: &mut Assets,
@@ -210,8 +216,8 @@ impl Leadership {
         }
     }
 
-    /// Keeps this server from leading the groups of an account, or lets it again
-    /// (`jetstream_cluster_migrate`).
+    /// Stops this server from leading an account's groups after `delay`, or allows leading again if
+    /// `delay` is `None` (`jetstream_cluster_migrate`).
     pub(crate) fn observe_account(
         &mut self,
         account: &str,
@@ -259,8 +265,9 @@ impl Leadership {
         self.check_observed(assets, cx);
     }
 
-    /// Hands groups over while this server lacks the route to a server that runs, whose clients
-    /// cannot reach its leaders. RAFT notices that only in the groups that both are in.
+    /// Transfers leadership while this server has no route to a running server, because the clients
+    /// of that server cannot reach the leaders here. RAFT notices the broken route only in groups
+    /// that include both servers.
     pub(crate) fn tick_broken_route(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         if !has_broken_route(cx) {
             self.broken_route = None;
@@ -298,8 +305,9 @@ impl Leadership {
         }
     }
 
-    /// Hands groups over to the peer that leads the fewest of the groups that it shares with this
-    /// server. Only groups with clients count and move: an idle leader costs nothing.
+    /// Transfers leadership to the peer that leads the fewest of the groups that it shares with
+    /// this server. Only groups with clients are counted and moved, because an idle leader costs
+    /// nothing.
     pub(crate) fn tick_balance(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
         self.balancing.take_if(|balancing| balancing.until <= now);
@@ -309,8 +317,8 @@ impl Leadership {
         let groups = assets.replicas().count();
         balancing.count_due = now + COUNT_INTERVAL * (groups / GROUPS_PER_COUNT) as u32;
 
-        // For each peer: how many more of the shared groups this server leads, and those that the
-        // peer could take.
+        // For each peer: how many more of the shared groups this server leads, and the groups that
+        // the peer could take over.
         let mut surplus: BTreeMap<PeerId, (i64, Vec<GroupId>)> = BTreeMap::new();
         let mut in_use = 0;
         for (id, group) in assets.registry().iter() {
@@ -333,8 +341,8 @@ impl Leadership {
             }
         }
 
-        // The surplus of the whole server counts. Every shard has published its own by the time one
-        // may act.
+        // Use the surplus of the whole server. By the time any shard may act, every shard has
+        // published its share.
         let shared = cx.shards.shared().clone();
         let mut by_shard = shared.surplus_leaders.lock();
         let mut own: BTreeMap<PeerId, i64> =
@@ -350,7 +358,7 @@ impl Leadership {
         let best = offers.max().filter(|(excess, ..)| *excess >= least && balancing.from <= now);
         let Some((excess, peer, mut ids)) = best else { return };
 
-        // Other servers hand over at the same time, so take only a part of the difference.
+        // Other servers transfer leadership at the same time, so move only part of the difference.
         let limit = 1 + (groups / GROUPS_PER_TRANSFER).min(excess as usize / 8);
         let ids = ids.split_off(ids.len().saturating_sub(limit.min(MAX_BALANCED_PER_COUNT)));
         let moved = ids.len() as i64;
@@ -369,8 +377,9 @@ impl Leadership {
     }
 }
 
-/// Whether this server is impaired because it misses another of its cluster, or their route keeps
-/// stalling. A stalled disk is left to RAFT, which compares it with those of the followers.
+/// Returns whether this server is impaired because it cannot reach another server of its cluster,
+/// or because a route keeps stalling. A stalled disk is left to RAFT, which compares the disk with
+/// the followers' disks.
 fn has_broken_route(cx: &ClusterContext<'_>) -> bool {
     let Some(own) = cx.nodes.get(cx.own) else { return false };
     let is_near =
@@ -379,8 +388,9 @@ fn has_broken_route(cx: &ClusterContext<'_>) -> bool {
         && (own.has_stalling_route || (own.is_cut_off && own.status.missing.iter().any(is_near)))
 }
 
-/// Whether this server has handed a group over whose successor can be elected, but has committed
-/// nothing yet. Until then, some requests reach it only through this server.
+/// Returns whether this server has transferred a group in which a successor can be elected but has
+/// not committed an entry yet. Until that commit, some requests reach the successor only through
+/// this server.
 pub(crate) fn awaits_successor(services: &Services) -> bool {
     let is_between_leaders = |raft: &Raft| {
         let Some(ended) = raft.handed_over_in() else { return false };
@@ -397,7 +407,8 @@ pub(crate) fn awaits_successor(services: &Services) -> bool {
     groups.any(|raft| is_between_leaders(raft) && can_elect(raft))
 }
 
-/// The member that a request to step down asks for.
+/// Returns the member that matches the `placement` of a step-down request, or an error if no member
+/// matches.
 pub(crate) fn requested_successor(
     id: GroupId,
     placement: &Placement,

@@ -1,12 +1,12 @@
-//! Drives a group towards the peers that its assignment wants.
+//! Changes a group's membership, step by step, to the peers in its assignment.
 //!
-//! [`convergence`] finds the next step; this module gives it the facts and takes the step. A new
+//! [`convergence`] chooses the next step; this module supplies the facts and takes the step. A new
 //! peer confirms a stream's snapshot in the RAFT log before it has fetched the messages that the
-//! snapshot stands for, so the leader asks each peer whether it has them on disk before any other
-//! peer may leave. A consumer's leader asks the same, so that it keeps a server that can deliver.
+//! snapshot covers. Before any other peer may leave, the leader therefore asks each peer whether it
+//! has those messages on disk. A consumer's leader asks the same question, so that the consumer
+//! keeps a server that can deliver.
 //!
-//! Invariant: each migrating group is in the schedule once, at the earliest time that was asked
-//! for.
+//! Invariant: each migrating group is in the schedule once, at the earliest requested time.
 
 use super::registry::{Registry, Replicated};
 use super::scale_down_marker::ScaleDownMarker;
@@ -39,15 +39,15 @@ const REPEAT: Time = Time::from_millis(500);
 /// How long a peer's confirmation that it has the messages is valid, and how long a RAFT response
 /// counts as online.
 const RECENT: Time = Time::from_secs(3);
-/// Our servers answer here whether their replica is complete; Go servers are asked for `HEALTHZ` or
-/// `RAFTZ`.
+/// The prefix of the subjects on which our servers answer whether their replica is complete. Go
+/// servers are asked for `HEALTHZ` or `RAFTZ` instead.
 pub(crate) const CHECK_PREFIX: &str = "$JSC.STORED.";
 
 #[derive(Default)]
 struct Migration {
     due: Time,
     status: Option<MigrationStatus>,
-    /// The last step that went to the meta leader, and when.
+    /// The last step that was sent to the meta leader, and when it was sent.
     requested: Option<(MigrationAction, Time)>,
     preparation: Preparation,
     verification: Verification,
@@ -57,16 +57,16 @@ struct Migration {
 #[derive(Default)]
 struct Inquiry {
     asked_at: Time,
-    /// When each peer last said that it has the messages.
+    /// When each peer last confirmed that it has the messages.
     complete: BTreeMap<PeerId, Time>,
 }
 
-/// How far an asset is from doing without its log.
+/// The progress of preparing an asset to run without its log.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Preparation {
     #[default]
     No,
-    /// A job writes its files.
+    /// A job is writing the asset's files.
     Running,
     Done,
 }
@@ -78,7 +78,8 @@ pub(crate) struct Migrations {
     due: BTreeSet<(Time, GroupId)>,
     /// The inquiries, by the group of their stream.
     inquiries: BTreeMap<GroupId, Inquiry>,
-    /// Groups whose preparation found no job free. The end of a job checks the next one at once.
+    /// The groups whose preparation could not start a job. When a job ends, the next of these
+    /// groups is checked immediately.
     unprepared: BTreeSet<GroupId>,
     /// The prefix of the subjects on which peers answer.
     inbox: String,
@@ -108,7 +109,7 @@ impl Migrations {
         [format!("{CHECK_PREFIX}{own}"), self.responses()]
     }
 
-    /// The subjects on which peers answer this shard.
+    /// Returns the wildcard subject on which peers reply to this shard.
     pub(crate) fn responses(&self) -> String {
         format!("{}*.*", self.inbox)
     }
@@ -138,17 +139,19 @@ impl Migrations {
         }
     }
 
-    /// What the leader of a group is waiting for.
+    /// Returns what the leader of a migrating group is waiting for, if this server has recorded a
+    /// status.
     pub(crate) fn status(&self, id: GroupId) -> Option<&MigrationStatus> {
         self.groups.get(&id)?.status.as_ref()
     }
 
-    /// The prefix of the subjects on which peers answer.
+    /// Returns the prefix of the subjects on which peers reply.
     pub(crate) fn inbox(&self) -> &str {
         &self.inbox
     }
 
-    /// Handles a peer's reply to a check. `source` is what follows the inbox in its subject.
+    /// Handles a peer's reply to a check. `source` is the part of the reply subject after the inbox
+    /// prefix.
     pub(crate) fn peer_replied(&mut self, source: &str, payload: &[u8], cx: &ClusterContext<'_>) {
         let response: Value = serde_json::from_slice(payload).unwrap_or_default();
         if let Some((id, peer)) = source.split_once('.')
@@ -251,14 +254,14 @@ impl Migrations {
         self.inquiries.get(&stream).is_some_and(|it| now < it.asked_at + INTERVAL)
     }
 
-    /// Whether a peer has lately said that it has a stream's messages.
+    /// Returns whether a peer has recently confirmed that it has a stream's messages.
     fn has_confirmed(&self, stream: GroupId, peer: PeerId, now: Time) -> bool {
         let said = self.inquiries.get(&stream).and_then(|it| it.complete.get(&peer));
         said.is_some_and(|at| now < *at + RECENT)
     }
 
-    /// Whether a consumer on `peer` need not wait for a stream to be copied there. `local` is this
-    /// server's replica of it.
+    /// Returns whether a consumer on `peer` can deliver without waiting for the stream to be copied
+    /// there. `local` is this server's replica of the stream.
     fn can_deliver(
         &self,
         peer: PeerId,
@@ -276,7 +279,7 @@ impl Migrations {
         if peer == cx.own {
             return local.current_at().is_some();
         }
-        // A Go server's health may depend on this very consumer.
+        // A Go server's health may depend on this same consumer.
         cx.nodes.is_online_go_server(peer) || self.has_confirmed(local.id(), peer, cx.time)
     }
 
@@ -357,7 +360,8 @@ impl Migrations {
         step
     }
 
-    /// Returns the type and the text of the status that the step gives the group.
+    /// Takes a migration step. Returns the type and the description of the group's resulting
+    /// migration status.
     fn take_step(
         &mut self,
         id: GroupId,
@@ -403,8 +407,8 @@ impl Migrations {
         }
     }
 
-    /// Prepares an asset for a step that leaves this server as the only peer, which deletes the
-    /// log. Returns whether the step may proceed.
+    /// Prepares an asset for a step that leaves this server as the only peer, because that step
+    /// deletes the log. Returns whether the step may proceed.
     fn is_durable_without_log(
         &mut self,
         id: GroupId,
@@ -467,8 +471,8 @@ impl Migrations {
         }
     }
 
-    /// Handles the end of a job of a [`Verification`]. The stream then has its store for as long as
-    /// the job had it, up to the next regular check.
+    /// Handles the end of a [`Verification`] job. The next read waits as long as the job took, or
+    /// until the next regular check, so that the stream can use its store in between.
     pub(crate) fn end_verifying(
         &mut self,
         id: GroupId,
@@ -482,7 +486,8 @@ impl Migrations {
         }
     }
 
-    /// Sends a step to the meta leader, unless the same one was sent just now.
+    /// Sends a step to the meta leader, unless the same step was sent recently. Returns the
+    /// description for the migration status.
     fn request_step(
         &mut self,
         id: GroupId,
@@ -555,8 +560,9 @@ impl Migrations {
     }
 }
 
-/// Whether a step assigns a Go server. Such a server does not tell a damaged replica what it has
-/// yet to fetch, so damage that only the copy finds would leave both waiting for each other.
+/// Returns whether a step assigns a Go server. A Go server does not tell a corrupt replica which
+/// messages it still has to fetch. If the corruption were found only during the copy, both servers
+/// would wait for each other.
 fn assigns_go_server(step: &MigrationAction, cx: &ClusterContext<'_>) -> bool {
     let MigrationAction::Ask(Reconcile { meta_peers: Some(peers), .. }) = step else {
         return false;
@@ -564,15 +570,15 @@ fn assigns_go_server(step: &MigrationAction, cx: &ClusterContext<'_>) -> bool {
     peers.iter().any(|peer| *peer != cx.own && cx.nodes.is_online_go_server(*peer))
 }
 
-/// Whether a peer's reply shows that it has the messages of the leader's snapshot. The leader's log
-/// has the entries after `snapshot` up to `last`.
+/// Returns whether a peer's reply shows that the peer has the messages of the leader's snapshot.
+/// The leader's log holds the entries after `snapshot` up to `last`.
 fn says_complete(response: &Value, snapshot: Index, last: Index) -> bool {
     fn first(object: &Value) -> Option<&Value> {
         object.as_object()?.values().next()
     }
     let Some(data) = response.get("data") else { return false };
-    // The Go server checks the consumers of a healthy stream too, even those of other servers, which
-    // it then does not find.
+    // The Go server also checks the consumers of a healthy stream, including consumers on other
+    // servers, which it then fails to find.
     if let Some(errors) = data.get("errors").and_then(Value::as_array).filter(|it| !it.is_empty()) {
         return errors.iter().all(|error| error.get("type").is_some_and(|it| it == "CONSUMER"));
     }
@@ -610,8 +616,8 @@ fn finish_move(asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
 }
 
 /// Evicts peers that an operator has removed, from a group that cannot elect a leader while it
-/// counts them. `peers` are those that stay assigned. Returns whether the group must be checked
-/// again.
+/// counts the removed peers. `peers` lists the peers that remain assigned. Returns whether the
+/// group must be checked again.
 fn evict(
     id: GroupId,
     group: &Replicated,

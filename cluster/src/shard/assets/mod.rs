@@ -1,8 +1,8 @@
-//! The RAFT groups of this server's streams and consumers as the control side sees them: which
-//! asset each belongs to, who leads it, and which client waits for it.
+//! Tracks the RAFT groups of this server's streams and consumers: which asset each group belongs
+//! to, which server leads the group, and which client is waiting for the group.
 //!
-//! Invariant: the [`Registry`] and the [`Replicas`] have the same groups, and a group that is left
-//! keeps no migration and no reply.
+//! Invariant: the [`Registry`] and the [`Replicas`] contain the same groups, and no migration or
+//! pending reply remains for a group that this server has left.
 
 pub(crate) mod assignments;
 pub(crate) mod changes;
@@ -51,14 +51,14 @@ pub(crate) enum Files {
     Delete,
 }
 
-/// RAFT groups that are left in one turn when a stream or an account goes.
+/// The maximum number of RAFT groups to leave in one turn when a stream or an account is removed.
 const GROUPS_PER_TURN: usize = 64;
 
 fn ready_if(is_done: bool) -> Poll<()> {
     if is_done { Poll::Ready(()) } else { Poll::Pending }
 }
 
-/// The id that the engine has for an asset.
+/// Returns the engine's id of an asset, or `None` if the engine does not host the asset.
 pub(crate) fn local_id(asset: &Asset, engine: &Shard) -> Option<AssetId> {
     let stream = engine.hosted(&asset.account, &asset.stream)?;
     asset
@@ -67,7 +67,7 @@ pub(crate) fn local_id(asset: &Asset, engine: &Shard) -> Option<AssetId> {
         .map_or(Some(stream.into()), |name| engine.hosted_consumer(stream, name).map(AssetId::from))
 }
 
-/// The replicated streams and consumers of one shard; see the module.
+/// The replicated streams and consumers of one shard, with their migrations and pending replies.
 #[derive(Default)]
 pub(crate) struct Assets {
     registry: Registry,
@@ -90,7 +90,8 @@ impl Assets {
         &self.replicas
     }
 
-    /// For the work of the replicas. Groups are joined and left through this type.
+    /// Returns the replicas, so that the caller can drive them. Join and leave groups only through
+    /// `Assets`.
     pub(crate) fn replicas_mut(&mut self) -> &mut Replicas {
         &mut self.replicas
     }
@@ -112,7 +113,8 @@ impl Assets {
         self.confirmations.waits()
     }
 
-    /// Whether this server leads an asset and may serve it, or has its only replica.
+    /// Returns whether this server leads an asset and may serve it, or has the asset's only
+    /// replica.
     pub(crate) fn leads_asset(&self, asset: &Asset, engine: &Shard) -> bool {
         let Some(local) = local_id(asset, engine) else { return false };
         self.replicas.group_id(local).is_none_or(|id| {
@@ -121,7 +123,8 @@ impl Assets {
         }) && !self.prepares_to_serve(asset, engine)
     }
 
-    /// Whether this server leads a stream, but has yet to find out whether its store is complete.
+    /// Returns whether this server leads a stream but has not yet established that its store is
+    /// complete.
     pub(crate) fn prepares_to_serve(&self, asset: &Asset, engine: &Shard) -> bool {
         let replica = self.replicas.group_of(asset, engine).and_then(|id| self.replicas.stream(id));
         replica.is_some_and(|replica| {
@@ -129,8 +132,8 @@ impl Assets {
         })
     }
 
-    /// Whether this server is about to create an asset, has a replica of one whose election is
-    /// under way, or has just been elected to lead it.
+    /// Returns whether an asset is about to get a serving leader: this server is about to create
+    /// the asset, has a replica whose group is holding an election, or has just been elected.
     pub(crate) fn awaits_leader(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
         if local_id(asset, cx.engine).is_none() {
             let changes = &cx.changes;
@@ -146,14 +149,16 @@ impl Assets {
             && !self.is_leaderless_member(asset, cx)
     }
 
-    /// The other server that now leads an asset which this one has led.
+    /// Returns the current leader of an asset, if this server is a former leader and another server
+    /// leads now.
     pub(crate) fn successor(&self, asset: &Asset, cx: &ClusterContext<'_>) -> Option<PeerId> {
         let id = self.replicas.group_of(asset, cx.engine)?;
         let has_led = self.registry.get(id)?.led.has_ended();
         cx.groups.raft(id)?.leader().filter(|leader| has_led && *leader != cx.own)
     }
 
-    /// The latest term in which this server has led an asset; `None` if it is not in its group.
+    /// Returns the latest term in which this server has led an asset, or `None` if this server is
+    /// not in the asset's group.
     pub(crate) fn led_term_mut(&mut self, asset: &Asset, engine: &Shard) -> Option<&mut LedTerm> {
         self.registry.led_term_mut(self.replicas.group_of(asset, engine)?)
     }
@@ -165,7 +170,8 @@ impl Assets {
             || cx.groups.is_isolated_leader(id, cx.time)
     }
 
-    /// Whether this server leads an asset, and has no reason to suspect a successor.
+    /// Returns whether this server leads an asset and has no reason to suspect that another leader
+    /// has been elected.
     pub(crate) fn serves_reads(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
         let is_isolated = |id| cx.groups.is_isolated_leader(id, cx.time);
         self.leads_asset(asset, cx.engine)
@@ -183,7 +189,8 @@ impl Assets {
         }
     }
 
-    /// Joins a stream's group. `is_starting`: it was assigned before this server started.
+    /// Joins a stream's group. `is_starting` means that the stream was assigned before this server
+    /// started.
     pub(crate) fn join_stream(
         &mut self,
         stream: StreamId,
@@ -195,7 +202,8 @@ impl Assets {
         self.register(id, asset(new.account(), new.name(), None), stream.into(), &new.group, cx);
     }
 
-    /// Joins a consumer's group. `is_starting`: it was assigned before this server started.
+    /// Joins a consumer's group. `is_starting` means that the consumer was assigned before this
+    /// server started.
     pub(crate) fn join_consumer(
         &mut self,
         consumer: ConsumerId,
@@ -232,7 +240,7 @@ impl Assets {
         self.registry.insert(id, replicated, cx.time);
     }
 
-    /// Stops taking part in a group.
+    /// Stops taking part in a group. `log` says whether the group's log is kept or deleted.
     pub(crate) fn stop_group(&mut self, id: GroupId, log: Files, cx: &mut ClusterContext<'_>) {
         let Some(stopped) = self.registry.remove(id) else { return };
         self.replies.take(id);
@@ -246,7 +254,7 @@ impl Assets {
         self.replicas.leave(stopped.local, cx);
     }
 
-    /// Passes an event of a group to its replica, and follows the group's leadership.
+    /// Passes a group's event to the replica, and tracks the group's leadership.
     pub(crate) fn on_event(
         &mut self,
         id: GroupId,
@@ -268,7 +276,8 @@ impl Assets {
             GroupEvent::Leads(term) => {
                 let assigned = cx.meta.assigned_group(&group.asset, cx.nodes);
                 if assigned.is_some_and(|(assigned, _)| assigned.name != group.group) {
-                    // This was the stream's last log, which is applied now.
+                    // This group holds the stream's last log before a scale-down, and the log is
+                    // now applied.
                     cx.requeue(&group.asset.account, Some(&group.asset.stream));
                 }
                 if let AssetId::Consumer(local) = group.local {
@@ -292,7 +301,7 @@ impl Assets {
         self.migrations.check_soon(id, time);
     }
 
-    /// Proposes what the leaders on this shard have gathered.
+    /// Proposes the changes that the leaders on this shard have collected.
     pub(crate) fn propose_changes(&mut self, cx: &mut ClusterContext<'_>) {
         self.replicas.propose_changes(|id, engine| self.confirmations.delays_start(id, engine), cx);
     }
@@ -339,8 +348,8 @@ impl Assets {
         cx.with_raft(id, |raft, now, _| raft.set_observer(true, now));
     }
 
-    /// Leaves a bounded number of the groups of an account that is being removed. Returns whether
-    /// it had any.
+    /// Leaves a bounded number of the groups of an account that is being removed. Returns `true` if
+    /// the call left any group, in which case more groups may remain.
     pub(crate) fn leave_account_groups(
         &mut self,
         account: &str,
@@ -354,8 +363,8 @@ impl Assets {
         !groups.is_empty()
     }
 
-    /// Leaves a local asset's group if `group` replaces it or needs no log. Returns whether it
-    /// left.
+    /// Leaves a local asset's current group if `group` is a different group or is not replicated.
+    /// Returns whether a group was left.
     pub(crate) fn leave_replaced_group(
         &mut self,
         local: AssetId,
@@ -371,8 +380,8 @@ impl Assets {
         true
     }
 
-    /// Whether this server answers a request to delete an asset. The asset's leader answers, or the
-    /// meta leader if no replica can.
+    /// Returns whether this server replies to a request to delete an asset. The asset's leader
+    /// replies, or the meta leader if no replica can.
     pub(crate) fn replies_to_removal(
         &self,
         asset: &Asset,
@@ -390,7 +399,8 @@ impl Assets {
         group.has(cx.own) && leader.is_none_or(|leader| leader == cx.own)
     }
 
-    /// Deletes the local replica of a stream, if there is one, with those of its consumers.
+    /// Deletes the local replica of a stream, if any, and the replicas of the stream's consumers.
+    /// Returns `Pending` while groups remain to be left.
     pub(crate) fn remove_local_stream(
         &mut self,
         stream: &Asset,
@@ -404,8 +414,8 @@ impl Assets {
         Poll::Ready(())
     }
 
-    /// Leaves a bounded number of the groups of a stream's consumers, and last the stream's own.
-    /// Pending while some are left.
+    /// Leaves a bounded number of the groups of a stream's consumers, and leaves the stream's own
+    /// group last. Returns `Pending` while groups remain.
     pub(crate) fn leave_stream_groups(
         &mut self,
         stream: &Asset,
@@ -416,7 +426,7 @@ impl Assets {
             self.registry.of_stream(stream).take(GROUPS_PER_TURN + 1).collect();
         let is_done = groups.len() <= GROUPS_PER_TURN;
         if !is_done {
-            // The stream's own group comes first, if it has one.
+            // The stream's own group, if any, is first in the list and must be left last.
             groups.remove(0);
         }
         for id in groups {
@@ -425,20 +435,20 @@ impl Assets {
         ready_if(is_done)
     }
 
-    /// Stops a stream that needs a newer server, and leaves its files alone.
+    /// Stops a stream that needs a newer server version, and keeps the stream's files.
     pub(crate) fn take_offline(
         &mut self,
         stream: &Asset,
         reason: &str,
         cx: &mut ClusterContext<'_>,
     ) -> Poll<()> {
-        // The change may be repeated.
+        // The warning is rate-limited because the change may be carried out repeatedly.
         cx.out.warn_rate_limited(&format!("JetStream cluster {stream} is offline: {reason}"));
         self.unload_stream(stream, Files::Keep, cx)
     }
 
-    /// Takes the next step to stop a stream and its consumers. Their stores stay; `logs` says
-    /// whether their RAFT logs do. Pending until the files are closed.
+    /// Takes the next step in stopping a stream and its consumers. Their stores are kept, and
+    /// `logs` says whether their RAFT logs are kept. Returns `Pending` until the files are closed.
     pub(crate) fn unload_stream(
         &mut self,
         stream: &Asset,
@@ -453,7 +463,7 @@ impl Assets {
         ready_if(!cx.engine.openings().is_opening(&stream.account, &stream.stream))
     }
 
-    /// Deletes the local replica of a consumer, if there is one.
+    /// Deletes the local replica of a consumer, if any.
     pub(crate) fn remove_local_consumer(
         &mut self,
         consumer: &Asset,
@@ -474,8 +484,8 @@ impl Assets {
     }
 }
 
-/// A consumer that was unreplicated has a state that its new log lacks. Its first entry gives it to
-/// the peers.
+/// Proposes the state of a previously unreplicated consumer, which the consumer's new log lacks.
+/// This first entry gives the state to the peers.
 fn seed_consumer_log(id: GroupId, local: ConsumerId, term: Term, cx: &mut ClusterContext<'_>) {
     let has_snapshot = cx.groups.raft(id).is_some_and(|raft| raft.log_start().index > Index(0));
     if has_snapshot {
@@ -483,7 +493,7 @@ fn seed_consumer_log(id: GroupId, local: ConsumerId, term: Term, cx: &mut Cluste
     }
     if let Some(state) = cx.engine.consumer_mut(local).and_then(|it| it.encode_state(cx.now)) {
         let entry = Entry { kind: EntryKind::Snapshot, data: state };
-        // If the leadership has ended already, the state is proposed with the next one.
+        // If this server has already lost the leadership, it proposes the state when it next leads.
         cx.with_raft(id, |raft, time, effects| raft.propose(term, [entry], time, effects));
     }
 }

@@ -1,6 +1,6 @@
-//! The meta shard's part in dealing with [`super::orphans`]: it starts the checks of the stream
-//! shards, removes the logs that nobody uses, and deletes streams that were set aside long enough.
-//! It reports the conflicts, which only an operator deletes.
+//! The meta shard's part in handling [`super::orphans`]. The meta shard starts the checks on the
+//! stream shards, removes unused logs, and deletes streams that have been set aside long enough. It
+//! also reports conflicting streams, which only an operator deletes.
 //!
 //! Invariant: a log is removed only after all stream shards have reported their groups under
 //! confirmed assignments.
@@ -17,21 +17,22 @@ use std::path::{Path, PathBuf};
 
 /// How long an orphaned stream is kept.
 const KEPT_SECONDS: i64 = 24 * 60 * 60;
-/// Orphans are deleted sooner when the disk has less room than this.
+/// Orphans are deleted early when the disk has less free space than this.
 const LOW_SPACE_BYTES: u64 = 1 << 30;
 /// How often orphans are checked for deletion.
 const SWEEP_INTERVAL: Time = Time::from_secs(600);
-/// Orphaned logs that one check removes. If there are more, another check follows.
+/// The maximum number of orphaned logs that one check removes. If there are more, another check
+/// follows.
 const LOGS_PER_CHECK: usize = 64;
 /// How often a directory that has conflicts is listed again.
 const CONFLICTS_INTERVAL: Time = Time::from_secs(5);
-/// The conflicts of one directory that are reported.
+/// The maximum number of conflicts that are reported for one directory.
 const MAX_CONFLICTS: usize = 100;
 
 /// Starts the checks for orphans, and deletes unused logs and expired orphans on the meta shard.
 #[derive(Default)]
 pub(crate) struct OrphanSweeper {
-    /// The server had no meta state when it started.
+    /// Whether the server had no meta state when it started.
     is_new_member: bool,
     /// The groups of each stream shard that has finished its check.
     checked: BTreeMap<usize, Vec<String>>,
@@ -49,7 +50,7 @@ impl OrphanSweeper {
         begin_adoption(cx)
     }
 
-    /// Has the stream shards compare what is stored with the confirmed assignments.
+    /// Tells the stream shards to compare their stored streams with the confirmed assignments.
     pub(crate) fn start_check(&mut self, cx: &mut ClusterContext<'_>) {
         let own = cx.own;
         let has_assets = cx.meta.assignments().all().any(|stream| stream.assignment.group.has(own));
@@ -68,7 +69,8 @@ impl OrphanSweeper {
         });
     }
 
-    /// Records that a stream shard has finished its check, and which groups it runs.
+    /// Records that a stream shard has finished its check. `running` lists the groups that the
+    /// shard runs.
     pub(crate) fn checked(
         &mut self,
         shard: usize,
@@ -89,8 +91,8 @@ impl OrphanSweeper {
             if let Err(error) = self.remove_orphaned_logs(&running, cx) {
                 cx.out.log(Level::Warn, &format!("JetStream keeps its orphaned logs: {error}"));
             }
-            // If the file remains, the next start proposes streams that were deleted meanwhile;
-            // nothing is lost.
+            // If the file remains, the next startup proposes streams that were deleted meanwhile;
+            // no data is lost.
             if cx.engine.files().exists(&adoption_file(cx)) != Ok(false) {
                 let _ = cx.engine.disk().remove_file(&adoption_file(cx));
             }
@@ -155,7 +157,8 @@ impl OrphanSweeper {
         self.conflicts.retain(|_, paths| !paths.is_empty());
     }
 
-    /// Deletes the orphans that were set aside long enough, and forgets conflicts that are gone.
+    /// Deletes the orphans that have been set aside long enough, and forgets conflicts whose files
+    /// are gone.
     pub(crate) fn sweep(&mut self, cx: &mut ClusterContext<'_>) {
         if self.next_listing <= cx.time {
             let dirs = self.conflicts.keys().cloned().collect();
@@ -174,7 +177,7 @@ impl OrphanSweeper {
     }
 }
 
-/// The paths that the directory of orphans or conflicts has in each account.
+/// Returns the path of the directory `name`, which holds orphans or conflicts, in each account.
 fn dirs_named(name: &str, cx: &mut ClusterContext<'_>) -> BTreeSet<PathBuf> {
     let files = cx.engine.files();
     let mut dirs = BTreeSet::from([cx.logs_dir().with_file_name(name)]);
@@ -189,7 +192,8 @@ fn report_kept(error: &Unusable, cx: &mut ClusterContext<'_>) {
     cx.out.warn_rate_limited(&format!("JetStream keeps its orphans: {error}"));
 }
 
-/// Deletes the streams in `dir` that were set aside long enough, or all if its disk needs the room.
+/// Deletes the streams in `dir` that have been set aside long enough, or all of them if the disk is
+/// low on space.
 fn delete_expired(dir: &Path, cx: &mut ClusterContext<'_>) -> Result<(), Unusable> {
     let disk = cx.engine.disk();
     let is_low = || disk.free_bytes(dir).is_some_and(|free| free < LOW_SPACE_BYTES);
@@ -206,9 +210,10 @@ fn delete_expired(dir: &Path, cx: &mut ClusterContext<'_>) -> Result<(), Unusabl
     Ok(())
 }
 
-/// Removes directories in the background. They are moved away first, because their names may be
-/// used again before that has happened. If the server stops in between, the next sweep finds
-/// orphans from 1970. Returns whether any was moved.
+/// Removes directories in the background. The directories are first moved to the orphans directory,
+/// because their names may be reused before the removal has finished. If the server stops in
+/// between, the next sweep deletes them as orphans dated 1970. Returns whether any directory was
+/// moved and the move was synced.
 fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
     let disk = cx.engine.disk();
     let orphans = cx.logs_dir().with_file_name(ORPHANS_DIR);
@@ -223,8 +228,8 @@ fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
         }
     }
 
-    // One sync for all, or a power loss could bring back half a log. If it fails, they wait for the
-    // sweep.
+    // Sync the moves once, or a power loss could bring back half a log. If the sync fails, the
+    // directories are left for the sweep.
     let is_moved = !moved.is_empty() && disk.sync_dir(&orphans).is_ok();
     if is_moved {
         moved.into_iter().for_each(|dir| cx.groups.remove_dir(disk.clone(), dir));
@@ -232,7 +237,8 @@ fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
     is_moved
 }
 
-/// The logs that this server's streams and consumers are giving up: see [`ScaleDownMarker`].
+/// Returns the logs that this server's streams and consumers are giving up in a scale-down; see
+/// [`ScaleDownMarker`].
 fn last_logs(cx: &ClusterContext<'_>) -> Result<BTreeSet<String>, Unusable> {
     let mut logs = BTreeSet::new();
     for stream in cx.meta.assignments().all() {

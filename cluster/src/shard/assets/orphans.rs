@@ -1,16 +1,18 @@
-//! Stored streams, consumers and logs that no assignment names.
+//! Handles orphans: stored streams, consumers and logs that have no assignment.
 //!
-//! The server looks for orphans only after a meta leader has confirmed the assignments. It never
-//! deletes a stream for being unknown: the stream's directory moves to `.orphans` in that of
-//! the system account, or of its own account if the two are on different mounts, and stays there
-//! for a day. A server without meta state, such as a single server that was given a `cluster`
-//! block, proposes its streams as assignments.
+//! The server looks for orphans only after a meta leader has confirmed the assignments. An unknown
+//! stream is never deleted immediately. Instead, the stream is *set aside*: its directory moves to
+//! `.orphans` in the system account's directory, or in its own account's directory if the two are
+//! on different mounts. The files stay there for a day, unless the disk runs low on space. A server
+//! without meta state, such as a standalone server that was given a `cluster` block, proposes its
+//! streams as assignments, which is called *adoption*.
 //!
-//! Each stream shard checks its own streams. When all have finished, the meta shard removes the
-//! logs that nobody uses ([`super::orphan_sweeper`]).
+//! Each stream shard checks its own streams. When all shards have finished, the meta shard removes
+//! the unused logs ([`super::orphan_sweeper`]).
 //!
-//! Invariant: no stream is deleted here unless its deletion was committed. An adoption is recorded
-//! before there is meta state, and lasts until each stream is assigned or among the conflicts.
+//! Invariant: this module deletes a stream only if its deletion was committed. An adoption is
+//! recorded before any meta state exists, and lasts until each stream is either assigned or set
+//! aside as a conflict.
 
 use super::{Assets, Files, ready_if};
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
@@ -36,28 +38,28 @@ use sublist::subject::subjects_collide;
 /// The directory of streams that were set aside, each named
 /// `<seconds since 1970>.<account>.<stream>`.
 pub(crate) const ORPHANS_DIR: &str = ".orphans";
-/// Stands for a slash of an account's name in the name of a stream that was set aside.
+/// Replaces a slash in an account name within the directory name of a stream that was set aside.
 pub(crate) const ESCAPED_SLASH: &str = "%2F";
-/// The directory of streams that the cluster could not take over. They stay until an operator
-/// removes them.
+/// The directory of streams that the cluster could not take over. These streams stay until an
+/// operator removes them.
 pub(crate) const CONFLICTS_DIR: &str = ".conflicts";
 /// This file exists while the server still has to propose streams that it stored before joining the
 /// cluster.
 const ADOPTION_FILE: &str = "adopting";
-/// Streams that are compared with their assignments in one turn.
+/// The maximum number of streams to compare with their assignments in one turn.
 const CHECKED_PER_TURN: usize = 32;
 /// How soon proposals that may have been lost are repeated.
 pub(super) const ADOPTION_RETRY: Time = Time::from_millis(500);
-/// How soon a check is repeated that could not read something.
+/// How soon a check is repeated after it failed to read a file or directory.
 const UNREADABLE_RETRY: Time = Time::from_secs(10);
 
 /// A comparison of the stored streams with the assignments, which takes several turns.
 struct Check {
-    /// The accounts and names of the streams that are left.
+    /// The streams that remain to be checked.
     streams: BTreeSet<StreamKey>,
-    /// Some stream must be checked again.
+    /// Whether some stream must be checked again.
     is_waiting: bool,
-    /// Something could not be read.
+    /// Whether a file or directory could not be read.
     has_failed: bool,
 }
 
@@ -66,7 +68,7 @@ struct Check {
 pub(crate) struct Orphans {
     /// When stored streams are compared with the assignments again.
     next_check: Option<Time>,
-    /// This shard has nothing left to propose, though others may.
+    /// Whether this shard has no streams left to propose. Other shards may still have some.
     has_adopted: bool,
     /// The check that is under way.
     check: Option<Check>,
@@ -96,7 +98,7 @@ impl Orphans {
         self.resume_check(assets, cx);
     }
 
-    /// Does the next step of the check that is under way.
+    /// Takes the next step of the check in progress, if any.
     pub(crate) fn resume_check(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let check = self.check.take().filter(|_| !cx.shards.is_disabled());
         let Some(Check { mut streams, mut is_waiting, mut has_failed }) = check else { return };
@@ -149,8 +151,8 @@ impl Orphans {
             .command(META_SHARD, move |meta, cx| meta.orphan_sweeper.checked(shard, running, cx));
     }
 
-    /// Whether a stream that is being taken over has stored consumers without an assignment. Opened
-    /// without them, an interest stream would drop its messages.
+    /// Returns whether a stream that is being adopted has stored consumers without an assignment.
+    /// An interest stream that is opened without its consumers would drop its messages.
     pub(crate) fn awaits_adopted_consumers(
         &self,
         account: &str,
@@ -187,7 +189,8 @@ impl Orphans {
         if created.is_none_or(|created| created == assigned.created.to_timestamp()) {
             return Poll::Ready(());
         }
-        // In doubt it counts as a conflict, whose files are never deleted.
+        // When in doubt, treat the stream as a conflict, because a conflict's files are never
+        // deleted.
         let is_conflict =
             self.is_adopting(cx) != Ok(false) || other_owner(account, name, cx).is_some();
         set_aside(account, name, is_conflict, assets, cx)
@@ -207,12 +210,12 @@ pub(super) fn adoption_file(cx: &ClusterContext<'_>) -> PathBuf {
     cx.logs_dir().join(ADOPTION_FILE)
 }
 
-/// The accounts and names of this server's streams that have a directory.
+/// Returns the account and name of every stream that has a directory on this server.
 pub(crate) fn all_stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, Unusable> {
     cx.engine.files().stored_stream_names(&cx.engine.accounts().account_names())
 }
 
-/// The accounts and names of this shard's streams that have a directory.
+/// Returns the account and name of every stream of this shard that has a directory.
 fn stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, Unusable> {
     let mut streams = all_stored_streams(cx)?;
     streams.retain(|StreamKey { account, name }| cx.shard.holds(account, name));
@@ -223,7 +226,8 @@ fn report(error: &Unusable, cx: &mut ClusterContext<'_>) {
     cx.out.log(Level::Warn, &format!("JetStream cannot check for orphans: {error}"));
 }
 
-/// Treats metadata that is missing or damaged as absent, unlike metadata that cannot be read now.
+/// Treats missing or corrupt metadata as absent. Metadata that is currently unreadable remains an
+/// error.
 fn if_intact<T>(stored: Result<Option<T>, Unusable>) -> Result<Option<T>, Unusable> {
     match stored {
         Err(Unusable::Incomplete(_) | Unusable::Damaged(_)) => Ok(None),
@@ -231,7 +235,7 @@ fn if_intact<T>(stored: Result<Option<T>, Unusable>) -> Result<Option<T>, Unusab
     }
 }
 
-/// Compares one stream with its assignment. Returns whether it must be checked again.
+/// Compares one stream with its assignment. Returns whether the stream must be checked again.
 fn check_stream(
     account: &str,
     name: &str,
@@ -247,7 +251,7 @@ fn check_stream(
     } else if cx.changes.is_blocked(account, name)
         || cx.engine.hosted(account, name).is_some_and(|id| !cx.engine.can_apply(id))
     {
-        // Its deletion may be under way.
+        // The stream's deletion may be in progress.
         Ok(true)
     } else if is_adopting && assigned.is_none() {
         adopt_stream(account, name, assets, cx)
@@ -265,8 +269,9 @@ fn check_stream(
     }
 }
 
-/// The other account under which a stored stream is assigned to this server, as when an operator
-/// has renamed the account's directory. The files may then be the only copy.
+/// Returns the other account under which a stored stream is assigned to this server, if any. This
+/// happens, for example, when an operator has renamed the account's directory. The files may then
+/// be the only copy of the stream.
 fn other_owner(account: &str, name: &str, cx: &ClusterContext<'_>) -> Option<String> {
     if cx.engine.hosted(account, name).is_some() {
         return None;
@@ -287,8 +292,8 @@ fn other_owner(account: &str, name: &str, cx: &ClusterContext<'_>) -> Option<Str
 }
 
 /// Records that the stored streams are new to the meta group, so that they are not treated as
-/// orphans. After an error the server must not open the meta group: with meta state and without
-/// this record, it would delete them.
+/// orphans. After an error, the server must not open the meta group: a server with meta state but
+/// without this record would delete the streams.
 pub(crate) fn begin_adoption(cx: &ClusterContext<'_>) -> Result<(), String> {
     if all_stored_streams(cx).is_ok_and(|streams| streams.is_empty()) {
         return Ok(());
@@ -302,7 +307,8 @@ pub(crate) fn begin_adoption(cx: &ClusterContext<'_>) -> Result<(), String> {
     })
 }
 
-/// Sets aside a stream that the cluster cannot take over. Returns whether it must be checked again.
+/// Sets aside a stream that the cluster cannot take over. Returns whether the stream must be
+/// checked again.
 fn set_aside_conflict(
     account: &str,
     name: &str,
@@ -317,15 +323,16 @@ fn set_aside_conflict(
     Ok(is_pending)
 }
 
-/// The error that keeps an adoption from ending, after which the stream would be an orphan.
+/// Returns the error that keeps an adoption open while a conflicting stream has not been moved.
+/// After the adoption, the stream would be treated as an orphan.
 fn unmoved_conflict(account: &str, name: &str) -> Unusable {
     Unusable::Unreadable(format!(
         "the conflicting stream '{account} > {name}' is not set aside yet"
     ))
 }
 
-/// Removes or proposes a stream's consumers that have no assignment. Returns whether any was
-/// proposed.
+/// Removes or proposes a stream's consumers that have no assignment. Returns whether the stream
+/// must be checked again, for example because a consumer was proposed.
 fn check_consumers(
     account: &str,
     stream: &str,
@@ -344,7 +351,8 @@ fn check_consumers(
         None
     };
     if stored.is_some_and(|created| created != parent.created.to_timestamp()) {
-        // They belong to another stream of this name, and are set aside with it.
+        // The consumers belong to another stream with this name, and are set aside with that
+        // stream.
         let is_under_way = cx.changes.has_queued() || cx.changes.is_blocked(account, stream);
         return if is_under_way { Ok(true) } else { Err(unmoved_conflict(account, stream)) };
     }
@@ -390,8 +398,8 @@ fn own_group(kind: char, cx: &mut ClusterContext<'_>) -> Group {
     Group { name, peers: vec![cx.own], storage, cluster, ..Group::default() }
 }
 
-/// Proposes a stored stream with one replica on this server. Returns whether it must be checked
-/// again.
+/// Proposes a stored stream with one replica on this server. Returns whether the stream must be
+/// checked again.
 fn adopt_stream(
     account: &str,
     name: &str,
@@ -400,7 +408,8 @@ fn adopt_stream(
 ) -> Result<bool, Unusable> {
     let stored = if_intact(cx.engine.stored_stream(account, name))?;
     if stored.is_none() {
-        // This fails behind a broken link, so that the adoption waits for the volume.
+        // Listing fails behind a broken symbolic link, so the adoption waits for the missing
+        // volume.
         cx.engine.files().list(&cx.engine.files().stream_dir(account, name))?;
     }
     let collides = |stored: &StreamMeta| {
@@ -427,9 +436,9 @@ fn adopt_stream(
     Ok(true)
 }
 
-/// Sets aside a stream whose assignment went while this server was down. It may only be missing
-/// from a snapshot, which does not show that anybody deleted it. Files that cannot be moved stay
-/// for the check for orphans; the stream does not run any more.
+/// Sets aside a stream whose assignment disappeared while this server was down. The assignment may
+/// only be missing from a snapshot, which does not prove that the stream was deleted. The stream
+/// stops running in any case; files that cannot be moved are left for the orphan check.
 pub(crate) fn set_aside_missing(
     gone: &StreamAssignment,
     assets: &mut Assets,
@@ -443,7 +452,7 @@ pub(crate) fn set_aside_missing(
         }
         None => match cx.engine.stored_stream(account, name) {
             Ok(stored) => stored.is_some_and(|stored| is_removed_by(stored.created, gone)),
-            // Files whose owner is unknown may be those of a successor.
+            // Files whose owner is unknown may belong to a newer stream with this name.
             Err(_) => cx.meta.assignments().stream(account, name).is_none(),
         },
     };
@@ -454,7 +463,7 @@ pub(crate) fn set_aside_missing(
     }
 }
 
-/// Deletes the files of a stream that was deleted while it did not run here.
+/// Deletes the files of a stream that was deleted while it was not running on this server.
 pub(crate) fn remove_stored_stream(gone: &StreamAssignment, cx: &mut ClusterContext<'_>) {
     let (account, name) = (gone.account(), gone.name());
     let assignments = cx.meta.assignments();
@@ -469,7 +478,7 @@ pub(crate) fn remove_stored_stream(gone: &StreamAssignment, cx: &mut ClusterCont
     }
 }
 
-/// Deletes the log of an asset that was deleted while it did not run here.
+/// Deletes the log of an asset that was deleted while it was not running on this server.
 pub(crate) fn remove_unopened_log(asset: &Asset, group: &Group, cx: &mut ClusterContext<'_>) {
     let is_assigned =
         cx.meta.assigned_group(asset, cx.nodes).is_some_and(|(now, _)| now.name == group.name);
@@ -488,9 +497,9 @@ pub(crate) fn set_aside_all(cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Sets aside the store of a replica that stopped before its first sync, which names the metadata
-/// files. The group's log stays and refills the replica: no snapshot replaces a log before the
-/// store is synced. Returns whether the store is being moved.
+/// Sets aside the store of a replica that stopped before its first sync, which gives the metadata
+/// files their names. The group's log is kept and refills the replica, because no snapshot replaces
+/// a log before the store is synced. Returns whether the store is being moved.
 pub(crate) fn set_aside_unsynced(
     account: &str,
     name: &str,
@@ -503,8 +512,9 @@ pub(crate) fn set_aside_unsynced(
         && move_files(account, name, false, cx))
 }
 
-/// Takes back the files of an unreplicated stream that would otherwise start empty: a start under
-/// a wrong name has set them aside. Returns whether they are being moved.
+/// Restores the set-aside files of an unreplicated stream that would otherwise start empty. Such
+/// files were set aside when the server started under a wrong name. Returns whether the files are
+/// being moved back.
 pub(crate) fn take_back(
     assigned: &StreamAssignment,
     cx: &mut ClusterContext<'_>,
@@ -526,7 +536,8 @@ pub(crate) fn take_back(
     Ok(true)
 }
 
-/// Where this very stream was last set aside. A former replica does not count: it may be behind.
+/// Returns the directory to which this same stream was most recently set aside, if any. A former
+/// replica of a replicated stream does not count, because it may be out of date.
 fn latest_orphan(
     assigned: &StreamAssignment,
     cx: &ClusterContext<'_>,
@@ -555,7 +566,7 @@ fn latest_orphan(
     Ok(found.into_iter().max().map(|(_, path)| path))
 }
 
-/// What follows the time in the name of a stream that was set aside.
+/// Returns the part after the timestamp in the directory name of a stream that was set aside.
 fn label_of(account: &str, name: &str) -> String {
     format!("{}.{name}", account.replace('/', ESCAPED_SLASH))
 }
@@ -572,7 +583,8 @@ fn set_aside(
     ready_if(!move_files(account, name, is_conflict, cx))
 }
 
-/// Returns whether there were files to move, and a job now makes that durable.
+/// Moves a stream's files to the directory of orphans or conflicts. Returns `true` if files were
+/// moved, in which case a job is now making the move durable.
 fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterContext<'_>) -> bool {
     let stream = asset(account, name, None);
     if cx.engine.files().exists(&cx.engine.files().stream_dir(account, name)) == Ok(false) {
@@ -583,7 +595,8 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterCont
     let label = format!("{}.{}", cx.now.seconds(), label_of(account, name));
     let mut to = cx.logs_dir().with_file_name(dir).join(FileName::of(&label));
     let mut moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
-    // Only the attempt tells: a bind mount has the device number of its parent.
+    // Only trying the move reveals a mount boundary, because a bind mount has the device number of
+    // its parent.
     if moved.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices) {
         to = cx.engine.files().account_dir(account).join(dir).join(FileName::of(&label));
         moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);

@@ -1,7 +1,8 @@
-//! Which asset each RAFT group of this shard belongs to, and whether it has a leader.
+//! Records which asset each RAFT group of this shard belongs to, and whether the group has a
+//! leader.
 //!
-//! Invariant: a group is found by its id and by its asset alike, and counts as leaderless from its
-//! start until it hears of a leader.
+//! Invariant: a group can be looked up both by its id and by its asset, and counts as leaderless
+//! from its start until it learns of a leader.
 
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
@@ -16,9 +17,9 @@ use std::collections::BTreeMap;
 /// finish.
 const LEADERLESS_AFTER: Time = Time::from_secs(1);
 /// A group that is leaderless this long has lost its quorum. A new group gets the same time to
-/// reach one.
+/// reach a quorum.
 const QUORUM_LOST_AFTER: Time = Time::from_secs(10);
-/// How often the loss is reported again.
+/// How often a lost quorum is reported again.
 const QUORUM_LOST_REPEAT: Time = Time::from_secs(60);
 
 /// A stream or consumer with a RAFT group on this server.
@@ -26,16 +27,17 @@ pub(crate) struct Replicated {
     pub asset: Asset,
     /// The asset's id in the engine.
     pub local: AssetId,
-    /// The name of its group.
+    /// The name of the asset's group.
     pub group: String,
-    /// The term in which this server leads it, and since when.
+    /// The term in which this server leads the group, and since when; `None` if this server does
+    /// not lead.
     pub leads: Option<(Term, Timestamp)>,
-    /// This server starts the first election.
+    /// Whether this server starts the first election.
     pub is_preferred: bool,
-    /// Another server starts the first election. A second early candidate would split the votes
-    /// when the third peer is down.
+    /// Whether another server starts the first election. A second early candidate would split the
+    /// votes when the third peer is down.
     pub prefers_other: bool,
-    /// A peer that had the asset's data when this server joined, if any had.
+    /// A peer that had the asset's data when this server joined, if any peer did.
     pub source: Option<PeerId>,
     pub has_had_leader: bool,
     pub led: LedTerm,
@@ -65,7 +67,7 @@ impl Registry {
         self.groups.iter().map(|(id, found)| (*id, found))
     }
 
-    /// The groups of a stream and of its consumers.
+    /// Returns the groups of a stream and of its consumers.
     pub(crate) fn of_stream(&self, stream: &Asset) -> impl Iterator<Item = GroupId> {
         let from = self.by_asset.range(stream..);
         let own =
@@ -84,7 +86,8 @@ impl Registry {
         self.leaderless.insert(id, Leaderless { since: now, next_report: Time::MAX });
     }
 
-    /// Records that a group's log is open. Before that it cannot tell whether there is a quorum.
+    /// Records that a group's log is open. Until then, this server cannot tell whether the group
+    /// has a quorum.
     pub(crate) fn opened(&mut self, id: GroupId, now: Time) {
         if let Some(leaderless) = self.leaderless.get_mut(&id) {
             leaderless.next_report = now + QUORUM_LOST_AFTER;
@@ -98,7 +101,8 @@ impl Registry {
         Some(removed)
     }
 
-    /// Records in which term and since when this server leads a group, if it does.
+    /// Records the term in which this server leads a group and since when, or `None` if this server
+    /// does not lead the group.
     pub(crate) fn set_leads(&mut self, id: GroupId, leads: Option<(Term, Timestamp)>, now: Time) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         if let Some((term, _)) = leads {
@@ -132,8 +136,8 @@ impl Registry {
         self.leaderless.get(&id).is_some_and(|found| found.since + grace <= now)
     }
 
-    /// The groups whose lost quorum is to be reported now, of those for which this server
-    /// `can_tell`.
+    /// Returns the groups whose lost quorum must be reported now. Skips groups for which `can_tell`
+    /// is false, meaning that this server cannot judge the quorum.
     pub(crate) fn take_lost_quorums(
         &mut self,
         now: Time,

@@ -1,8 +1,8 @@
-//! The replies to clients that have created or updated a stream or consumer. Every replica keeps
-//! them, and the group's leader sends them.
+//! Holds the replies to clients that have created or updated a stream or consumer. Every replica
+//! keeps the replies, and the group's leader sends them.
 //!
-//! Invariant: while a replica is in its group, it drops a reply only when it has sent it, when
-//! another leader is able to, or when too many wait.
+//! Invariant: while a replica is in its group, it drops a reply only after sending the reply, when
+//! another leader is able to send the reply, or when too many replies are waiting.
 
 use super::Assets;
 use super::consumer_barrier::Waiting;
@@ -19,15 +19,15 @@ use jetstream::store::limits::Limits;
 use jetstream::stream::Stream;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The maximum number of replies that wait for one group. Beyond that the oldest is dropped: its
-/// client has given up.
+/// The maximum number of replies that wait for one group. Beyond the limit, the oldest reply is
+/// dropped, because its client has given up.
 const MAX_REPLIES: usize = 1_024;
-/// How long a follower keeps the reply to an update that it has left to its leader. That may have
-/// begun a transfer before it applies the update. If it has replied, the relay drops the second
-/// reply.
+/// How long a follower keeps the reply to an update that its leader is expected to send. The leader
+/// may have begun a leadership transfer before it applies the update. If the leader has replied
+/// after all, the relay drops the second reply.
 const STANDBY: Time = Time::from_secs(1);
 
-/// A client that waits to hear that its asset was created or updated.
+/// The pending reply to a client that has created or updated an asset.
 #[derive(Clone, Debug)]
 pub(crate) struct Reply {
     pub subject: String,
@@ -36,19 +36,21 @@ pub(crate) struct Reply {
     pub announcement: Announcement,
     /// The name of the group in the assignment.
     pub group: String,
-    /// The reply need not wait for the stream's leader any more: see [`super::consumer_barrier`].
+    /// Whether the reply no longer needs to wait for the stream's leader; see
+    /// [`super::consumer_barrier`].
     is_confirmed: bool,
-    /// Sending it changes nothing: a creation has an advisory, and a source's request resets its
-    /// consumer.
+    /// Whether sending the reply has no side effects. The reply to a creation publishes an
+    /// advisory, and the reply to a source's request resets the source's consumer.
     is_repeatable: bool,
-    /// The reply was left to an earlier leader, which may have logged later updates than this
-    /// server knows.
+    /// Whether the reply was first left to an earlier leader, which may have logged later updates
+    /// than this server knows about.
     is_inherited: bool,
 }
 
 impl Reply {
-    /// Steps of a migration repeat the reply subject of the request that began it; that is answered
-    /// once.
+    /// Returns the reply that a new stream assignment calls for, or `None` if no client is waiting.
+    /// The steps of a migration repeat the reply subject of the request that began the migration,
+    /// and that request is answered only once.
     pub(crate) fn of_stream(
         new: &StreamAssignment,
         old: Option<&StreamAssignment>,
@@ -93,12 +95,13 @@ impl Reply {
 #[derive(Default)]
 pub(super) struct Replies {
     waiting: BTreeMap<GroupId, Vec<Reply>>,
-    /// Groups that have heard of another leader since their last reply was added. It is expected to
-    /// send them.
+    /// The groups that have learned of another leader since their last reply was added. That leader
+    /// is expected to send the replies.
     left_to_leader: BTreeSet<GroupId>,
     /// Groups that this server leads and that have replies to send.
     due: BTreeSet<GroupId>,
-    /// The last replies that were left to a known leader, each with the end of its [`STANDBY`].
+    /// The most recent replies that were left to a known leader, each with the end of its
+    /// [`STANDBY`].
     standby: VecDeque<(Time, GroupId, Reply)>,
 }
 
@@ -145,7 +148,7 @@ impl Replies {
         }
     }
 
-    /// Records that a group has a leader, and whether that is another server.
+    /// Records that a group has a leader. `is_other` says whether the leader is another server.
     pub(super) fn leader_known(&mut self, id: GroupId, is_other: bool) {
         if is_other && self.waiting.contains_key(&id) {
             self.left_to_leader.insert(id);
@@ -154,7 +157,7 @@ impl Replies {
         }
     }
 
-    /// Removes the replies of a group.
+    /// Removes and returns the replies of a group.
     pub(super) fn take(&mut self, id: GroupId) -> Vec<Reply> {
         self.left_to_leader.remove(&id);
         self.waiting.remove(&id).unwrap_or_default()
@@ -190,9 +193,9 @@ impl Assets {
         }
     }
 
-    /// Sends the waiting replies of the groups that this server leads; for a consumer, once its
-    /// start is committed and its messages are counted; for a stream, once its new limits are
-    /// committed and enforced.
+    /// Sends the waiting replies of the groups that this server leads. A consumer's reply is sent
+    /// after its start position is committed and its messages are counted. A stream's reply is sent
+    /// after its new limits are committed and enforced.
     pub(crate) fn send_replies(&mut self, cx: &mut ClusterContext<'_>) {
         for id in std::mem::take(&mut self.replies.due) {
             let Some(group) = self.registry.get(id).filter(|it| it.leads.is_some()) else {
@@ -206,8 +209,8 @@ impl Assets {
                     if updates.any(|it| !it.is_inherited) {
                         cx.with_stream(stream, StreamEntry::propose_limits);
                     }
-                    // For an inherited reply, the checks of replicas propose the limits when that
-                    // is safe.
+                    // For an inherited reply, the periodic replica checks propose the limits when
+                    // it is safe.
                     let lags = |it: &Stream| {
                         it.has_limits_in_flight()
                             || (has_updates && it.limits_in_force() != Limits::of(it.config()))
@@ -246,10 +249,10 @@ impl Assets {
         }
     }
 
-    /// Forgets the replies that are left to another server, once that can send them: an entry of
-    /// its term is committed, and a consumer's start. If it falls before that, its successor
-    /// replies. So a leader proposes a consumer's start only when the reply can follow: see
-    /// [`Confirmations::delays_start`].
+    /// Forgets the replies that are left to another leader as soon as that leader can send them: an
+    /// entry of its term is committed and, for a consumer, so is the start position. If that leader
+    /// fails earlier, its successor replies. A leader therefore proposes a consumer's start only
+    /// when the reply can follow; see [`Confirmations::delays_start`].
     ///
     /// [`Confirmations::delays_start`]: super::consumer_barrier::Confirmations::delays_start
     pub(crate) fn forget_sent_replies(&mut self, id: GroupId, cx: &ClusterContext<'_>) {
@@ -266,7 +269,8 @@ impl Assets {
         }
     }
 
-    /// Asks for the missing confirmations again, and sends the replies that no longer need one.
+    /// Requests the missing confirmations again, and sends the replies that no longer need a
+    /// confirmation.
     pub(crate) fn retry_confirmations(&mut self, cx: &mut ClusterContext<'_>) {
         for key in self.confirmations.keys() {
             if let Some(waiting) = self.confirmations.retry(key, &mut self.replicas, cx) {
@@ -275,7 +279,7 @@ impl Assets {
         }
     }
 
-    /// Handles a request for a confirmation, or a reply.
+    /// Handles a request for a confirmation, or the reply to such a request.
     pub(crate) fn confirmation_message(
         &mut self,
         subject: &str,

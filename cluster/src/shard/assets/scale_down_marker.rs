@@ -1,8 +1,8 @@
-//! The file that names the log which a stream or consumer gives up as it scales down to one
-//! replica.
+//! The marker file that names the log which a stream or consumer gives up when it scales down to
+//! one replica.
 //!
-//! Until its own files are synced, confirmed messages or acknowledgements may be only in that log.
-//! A server that finds the file at its start replays the log first.
+//! Until the asset's own files are synced, confirmed messages or acknowledgements may exist only in
+//! that log. A server that finds the marker at startup replays the log first.
 //!
 //! Invariant: a power loss undoes neither [`ScaleDownMarker::write`] nor
 //! [`ScaleDownMarker::clear`].
@@ -16,7 +16,8 @@ use std::path::PathBuf;
 
 pub(crate) struct ScaleDownMarker {
     disk: SharedDisk,
-    /// The directory of the stream or consumer; one in memory has none.
+    /// The directory of the stream or consumer. The directory does not exist for an asset in
+    /// memory.
     dir: PathBuf,
 }
 
@@ -29,7 +30,7 @@ impl ScaleDownMarker {
         ScaleDownMarker { disk: engine.disk().clone(), dir }
     }
 
-    /// The name of the log, if one is recorded.
+    /// Returns the name of the recorded log, or `None` if there is no marker.
     pub(crate) fn read(&self) -> Result<Option<String>, Unusable> {
         let path = SideFile::LastLog.path(&self.dir);
         let file =
@@ -41,7 +42,8 @@ impl ScaleDownMarker {
         }
     }
 
-    /// Records a log, and waits for the disk.
+    /// Writes the marker with the name of a log, and syncs it. Does nothing if the asset has no
+    /// directory.
     pub(crate) fn write(&self, log: &str) -> StoreResult<()> {
         if !self
             .disk
@@ -56,11 +58,12 @@ impl ScaleDownMarker {
         written.map_err(|error| disk_error("write to", &self.dir, &error))
     }
 
-    /// Removes the record without waiting for the disk, which is enough while its log stays in use.
-    /// Returns whether there was one.
+    /// Removes the marker without an fsync, which is enough while the log stays in use. Returns
+    /// whether a marker existed.
     pub(crate) fn remove(&self) -> StoreResult<bool> {
         let path = SideFile::LastLog.path(&self.dir);
-        // A read-only file system refuses to remove even a file that it does not have.
+        // Check first, because a read-only file system refuses to remove even a file that does not
+        // exist.
         let removed = self
             .disk
             .try_exists(&path)
@@ -68,8 +71,8 @@ impl ScaleDownMarker {
         removed.map_err(|error| disk_error("remove", &path, &error))
     }
 
-    /// Removes the record, and waits for the disk if there was one: if it reappeared after a power
-    /// loss, the remains of a deleted log would be replayed.
+    /// Removes the marker, and syncs the directory if a marker existed. If the marker reappeared
+    /// after a power loss, the remains of a deleted log would be replayed.
     pub(crate) fn clear(&self) -> StoreResult<()> {
         if self.remove()? {
             self.disk.sync_dir(&self.dir).map_err(|error| disk_error("sync", &self.dir, &error))?;

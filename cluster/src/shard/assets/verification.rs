@@ -1,8 +1,9 @@
-//! Reads a replica from its disk before it becomes the only copy of its stream, and before the
-//! only copy gets a peer that is a Go server.
+//! Verifies a replica by reading it from disk. This happens before the replica becomes the only
+//! copy of its stream, and before the only copy gets a Go server as a peer.
 //!
-//! The store keeps what the reads find. So the replica repairs damage, or hands over for a block
-//! that it cannot read, as it would for any reader, while its peers still have their copies.
+//! The store records any corruption that the reads find. The replica then reacts as it would for
+//! any other reader, while its peers still have their copies: it repairs the corruption, or
+//! transfers leadership if a block is unreadable.
 //!
 //! Invariant: a replica is verified only while it has no lost message and no unreadable block.
 
@@ -15,20 +16,22 @@ use jetstream::store::{Scrubbed, Store};
 use jetstream::stream::Stream;
 use jetstream::types::StreamSequence;
 
-/// How far a leader has read its replica.
+/// A leader's progress in verifying its replica.
 #[derive(Default)]
 pub(super) struct Verification {
     /// Where the next block begins.
     next: StreamSequence,
-    /// The stream's last sequence at the first read. Publishers must not keep the end away.
+    /// The stream's last sequence at the first read. Verification ends there, so that publishers
+    /// cannot prolong it.
     last: Option<StreamSequence>,
     is_read: bool,
-    /// When the job began that is under way.
+    /// When the running job began; `None` if no job is running.
     reading_since: Option<Time>,
 }
 
 impl Verification {
-    /// Whether the stream can do without its other replicas.
+    /// Returns whether the replica is verified, so that the stream no longer needs its other
+    /// replicas.
     pub(super) fn has_passed(&self, stream: &Stream) -> bool {
         let has_blocks =
             stream.config().storage == StorageType::File && stream.state().messages > 0;
@@ -53,8 +56,8 @@ impl Verification {
         }
     }
 
-    /// Takes the outcome of a job. Returns when that began, if it has read its block. The store
-    /// reports an error, and that block is read again.
+    /// Records the outcome of a job. Returns the job's start time if the block was read, and `None`
+    /// otherwise. After an error, which the store reports, the same block is read again.
     pub(super) fn end_read(&mut self, outcome: StoreResult<Option<Scrubbed>>) -> Option<Time> {
         let since = self.reading_since.take()?;
         match outcome.ok()? {

@@ -1,12 +1,15 @@
-//! Moves watchers off a server that is about to stop, is impaired, or cannot read their stream.
+//! Moves watchers off a server that is about to stop, is impaired, or cannot read the watchers'
+//! stream.
 //!
 //! A *watcher* is an unreplicated, ephemeral consumer without acknowledgements, such as an ordered
-//! consumer or the watch of a bucket. Its client would notice its loss only by missed heartbeats.
-//! Its whole state is its last delivery. So its server stops it, and has the meta leader assign it
-//! with that state to another peer of its stream. A Go meta leader knows no such request, and is
-//! forwarded the assignment itself.
+//! consumer or the watch of a bucket. A client would notice the loss of its watcher only through
+//! missed heartbeats. A watcher's whole state is its last delivery. The server therefore stops the
+//! watcher, and asks the meta leader to assign the watcher with that state to another peer of the
+//! stream. A Go meta leader does not know this request, so the server forwards a complete
+//! assignment instead.
 //!
-//! Invariant: a watcher that was stopped here moves, or goes on here after [`MAX_WAIT`].
+//! Invariant: a watcher that was stopped on this server either moves, or resumes here after
+//! [`MAX_WAIT`].
 
 use crate::meta::Malformed;
 use crate::meta::assignment::ConsumerAssignment;
@@ -25,14 +28,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeSet, VecDeque};
 
-/// The subject on which the meta leader takes a [`Move`].
+/// The subject on which the meta leader receives [`Move`] requests.
 pub(crate) const SUBJECT: &str = "$SYS.JSC.CONSUMER.ASSIGNMENT.MOVE";
-/// How long one watcher's move may take, the election of a meta leader included.
+/// How long one watcher's move may take, including the election of a meta leader.
 const MAX_WAIT: Time = Time::from_secs(2);
-/// How often the moves are looked at, and how many are under way at once.
+/// How often the moves are checked. At most `MAX_MOVING` moves are in progress at once.
 const INTERVAL: Time = Time::from_millis(10);
 const MAX_MOVING: usize = 128;
-/// A request is lost if the meta leader changes.
+/// How often a move request is repeated, because a request is lost if the meta leader changes.
 const REPEAT: Time = Time::from_millis(100);
 
 /// A request to assign a watcher to another server.
@@ -41,7 +44,8 @@ struct Move {
     account: String,
     stream: String,
     consumer: String,
-    /// The name of its group, which tells it from a later consumer of the same name.
+    /// The name of the watcher's group, which distinguishes the watcher from a later consumer with
+    /// the same name.
     group: String,
     from: [u8; 8],
     delivered: SequencePair,
@@ -52,22 +56,22 @@ struct Move {
 struct Watcher {
     asset: Asset,
     id: ConsumerId,
-    /// When its turn began.
+    /// When the watcher's move began; `None` while the watcher waits for its turn.
     since: Option<Time>,
     request_due: Time,
 }
 
-/// The watchers that a shard has yet to move; see the module.
+/// The watchers that a shard still has to move to other servers.
 #[derive(Default)]
 pub(crate) struct LeavingWatchers {
     queue: VecDeque<Watcher>,
-    /// The queue was filled with the watchers of all streams.
+    /// Whether the queue was filled with the watchers of all streams.
     has_all: bool,
     due: Time,
 }
 
 impl LeavingWatchers {
-    /// When [`LeavingWatchers::tick`] has something to do; `None` if no watcher is left.
+    /// Returns when [`LeavingWatchers::tick`] must be called next, or `None` if no watcher is left.
     pub(crate) fn deadline(&self) -> Option<Time> {
         (!self.queue.is_empty()).then_some(self.due)
     }
@@ -80,7 +84,8 @@ impl LeavingWatchers {
         }
     }
 
-    /// Queues the watchers of the streams that this server cannot read, unless some are moving.
+    /// Queues the watchers of the streams that this server cannot read, unless other watchers are
+    /// still queued.
     pub(crate) fn begin_unreadable(&mut self, cx: &ClusterContext<'_>) {
         if self.queue.is_empty() {
             self.has_all = false;
@@ -125,7 +130,8 @@ impl LeavingWatchers {
 }
 
 impl Watcher {
-    /// Asks for the move, if that is due. Returns false when it has ended, or cannot succeed.
+    /// Requests the move if a request is due. Returns `false` when the move has ended or cannot
+    /// succeed.
     fn step(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         let Asset { account, stream, consumer: Some(name) } = &self.asset else { return false };
         let assignments = cx.meta.assignments();
@@ -135,7 +141,7 @@ impl Watcher {
             return false;
         }
         if !assigned.group.has(cx.own) {
-            // It runs elsewhere now, and stays stopped until it is removed here.
+            // The watcher runs elsewhere now, and stays stopped here until it is removed.
             return true;
         }
 
@@ -169,7 +175,8 @@ impl Watcher {
         cx.with_stream(self.id, |it, cx| it.drain_consumer(self.id, cx));
         if is_go {
             propose_move(assigned, peers, delivered, stream_end, cx);
-            // Nothing checks a forwarded assignment, so a second one would set the watcher back.
+            // The meta leader does not check a forwarded assignment, so a second proposal would
+            // rewind the watcher.
             self.request_due = Time::MAX;
         } else {
             cx.out.send_system(SUBJECT, json!(request).to_string().as_bytes());
@@ -179,7 +186,7 @@ impl Watcher {
     }
 }
 
-/// Whether a consumer is a watcher that is assigned to this server.
+/// Returns whether a consumer is a watcher that is assigned to `server`.
 pub(crate) fn is_watcher_on(server: PeerId, assignment: &ConsumerAssignment) -> bool {
     let (group, config) = (&assignment.group, &assignment.consumer.config);
     group.peers == [server]
@@ -188,7 +195,8 @@ pub(crate) fn is_watcher_on(server: PeerId, assignment: &ConsumerAssignment) -> 
         && !config.is_durable()
 }
 
-/// The peers of a stream that can take a watcher. One that is changing its peers moves its own.
+/// Returns the peers of a stream that can take over a watcher from the server `from`. Returns no
+/// peers for a stream that is changing its peers, because that change moves the stream's watchers.
 pub(crate) fn destinations(stream: &Group, from: PeerId, cx: &ClusterContext<'_>) -> Vec<PeerId> {
     let suits = |peer: &PeerId| {
         *peer != from
@@ -199,7 +207,7 @@ pub(crate) fn destinations(stream: &Group, from: PeerId, cx: &ClusterContext<'_>
     stream.peers.iter().copied().filter(|peer| stream.desired.is_none() && suits(peer)).collect()
 }
 
-/// Serves a [`Move`] as the meta leader. One that is repeated or out of date changes nothing.
+/// Serves a [`Move`] as the meta leader. A repeated or outdated request changes nothing.
 pub(crate) fn reassign(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<(), Malformed> {
     let Move { account, stream, consumer, group, from, delivered, stream_end } =
         serde_json::from_slice(payload).map_err(|error| Malformed(error.to_string()))?;
@@ -214,7 +222,7 @@ pub(crate) fn reassign(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<()
     Ok(())
 }
 
-/// Assigns a watcher to one of `peers`, where it goes on after the delivery `delivered`.
+/// Assigns a watcher to one of `peers`, where the watcher resumes after the delivery `delivered`.
 fn propose_move(
     mut watcher: ConsumerAssignment,
     mut peers: Vec<PeerId>,
