@@ -1,4 +1,4 @@
-//! The logs of RAFT groups that have failed, and when to open them again.
+//! Tracks the RAFT logs that have failed, and when to reopen them.
 //!
 //! Invariant: a log counts as failed until it has been open for [`RECOVERED_AFTER`] without another
 //! failure. Only the first failure of such a series is logged.
@@ -7,19 +7,20 @@ use crate::raft::Time;
 use jetstream::shard::{GroupId, Host, Level};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long a group whose disk was full waits before it opens its log again.
+/// How long a group waits after a transient failure, such as a full disk, before it reopens its
+/// log.
 const REOPEN_AFTER: Time = Time::from_secs(2);
-/// How long a log that was opened again must work before it counts as recovered. That is enough to
-/// hear from a leader, and to fail again at its entries.
+/// How long a reopened log must work before it counts as recovered. This is long enough to hear
+/// from a leader and to fail again while writing the leader's entries.
 const RECOVERED_AFTER: Time = Time::from_secs(3);
 
-/// The logs of a shard that have failed, and when to open them again.
+/// The logs of a shard that have failed, and when to reopen them.
 #[derive(Default)]
 pub(super) struct FailedLogs {
-    /// The failed logs, each with the time since which it is open again.
+    /// The failed logs, each with the time at which it was reopened, if it has been.
     failed: BTreeMap<GroupId, Option<Time>>,
     reopen_at: BTreeMap<GroupId, Time>,
-    /// The logs that have worked until the disk failed. A restart opens them again.
+    /// The logs that worked until a disk error stopped them. Only a restart reopens these logs.
     broken: BTreeSet<GroupId>,
 }
 
@@ -32,7 +33,7 @@ impl FailedLogs {
         self.failed.is_empty() && self.broken.is_empty()
     }
 
-    /// Records a failure that may pass, such as a full disk.
+    /// Records a transient failure, such as a full disk, and schedules reopening the log.
     pub(super) fn retry_later(&mut self, id: GroupId, text: &str, now: Time, out: &mut dyn Host) {
         if self.failed.insert(id, None).is_none() {
             out.log(Level::Error, text);
@@ -40,12 +41,12 @@ impl FailedLogs {
         self.reopen_at.insert(id, now + REOPEN_AFTER);
     }
 
-    /// Records a failure that stays.
+    /// Records a permanent failure.
     pub(super) fn give_up(&mut self, id: GroupId) {
         self.failed.insert(id, None);
     }
 
-    /// Records that an error of the disk has stopped an open log for good.
+    /// Records that a disk error has stopped an open log until the server restarts.
     pub(super) fn set_broken(&mut self, id: GroupId) {
         self.broken.insert(id);
     }
@@ -58,19 +59,20 @@ impl FailedLogs {
         self.failed.entry(id).and_modify(|opened| *opened = Some(now));
     }
 
-    /// Forgets a group that is left. Returns whether its log was waiting to be opened again.
+    /// Forgets a group that this server has left. Returns whether the group's log was waiting to be
+    /// reopened.
     pub(super) fn forget(&mut self, id: GroupId) -> bool {
         self.failed.remove(&id);
         self.broken.remove(&id);
         self.reopen_at.remove(&id).is_some()
     }
 
-    /// Takes the logs that have worked for long enough.
+    /// Takes the reopened logs that have worked long enough to count as recovered.
     pub(super) fn take_recovered(&mut self, now: Time) -> Vec<GroupId> {
         take_where(&mut self.failed, |opened| opened.is_some_and(|at| at + RECOVERED_AFTER <= now))
     }
 
-    /// Takes the logs that are to be opened again now.
+    /// Takes the logs that are due to be reopened.
     pub(super) fn take_due(&mut self, now: Time) -> Vec<GroupId> {
         take_where(&mut self.reopen_at, |at| *at <= now)
     }

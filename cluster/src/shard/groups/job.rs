@@ -12,7 +12,7 @@ use jetstream::util::time::Timestamp;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// A job that takes long or waits for the disk.
+/// A job that takes a long time or waits for the disk, and therefore runs without the shard's lock.
 pub struct Work(pub(crate) Kind);
 
 pub(crate) enum Kind {
@@ -23,7 +23,8 @@ pub(crate) enum Kind {
 }
 
 impl Work {
-    /// As [`Job::computes`].
+    /// Returns [`Job::computes`] for a job of the streams, and `false` for a job of the RAFT
+    /// groups.
     pub fn computes(&self) -> bool {
         matches!(&self.0, Kind::Streams(job) if job.computes())
     }
@@ -37,13 +38,13 @@ impl Work {
     }
 }
 
-/// What is to be done for groups by another thread. Waits for the disk when run.
+/// Work that another thread does for RAFT groups. Running the work may block on the disk.
 pub(crate) enum GroupWork {
     Open(Box<Opening>),
     Logs(Vec<(GroupId, LogJob)>),
     Remove(SharedDisk, PathBuf),
-    /// Makes the payload of a large append entry, as
-    /// [`Host::send_shared`](jetstream::shard::Host::send_shared) takes it.
+    /// Encodes the payload of a large append entry in the form that
+    /// [`Host::send_shared`](jetstream::shard::Host::send_shared) takes.
     Encode {
         id: GroupId,
         record: Arc<Record>,
@@ -55,9 +56,10 @@ impl GroupWork {
     pub(crate) fn run(&mut self) {
         match self {
             GroupWork::Open(opening) => opening.run(),
-            // What cannot be removed now is removed as an orphan after the next start.
+            // A directory that cannot be removed now is removed as an orphan after the next
+            // startup.
             GroupWork::Remove(disk, dir) => drop(remove_dir_if_exists(disk.as_ref(), dir)),
-            // One that is too long to be written down was not taken into the log either.
+            // A record that is too long to encode was not accepted into the log either.
             GroupWork::Encode { record, payload_crlf, .. } => {
                 *payload_crlf =
                     record.bytes().ok().map(|bytes| [bytes, &b"\r\n"[..]].concat().into());
@@ -98,8 +100,9 @@ impl Opening {
         &self.options
     }
 
-    /// Whether the log is that of a consumer that was assigned before this server started. There
-    /// may be 100,000 of them, and none is of use without its stream.
+    /// Returns whether the log belongs to a consumer that was assigned before this server started.
+    /// There may be 100,000 such logs, and a consumer's log is useless without the consumer's
+    /// stream.
     pub(crate) fn is_of_restarted_consumer(&self) -> bool {
         self.options.was_member && self.options.metadata.get("type") == Some("consumer")
     }
@@ -115,7 +118,7 @@ impl Opening {
     }
 }
 
-/// Opens a log, and reads the snapshot that its group's state begins with.
+/// Opens a log, and reads the snapshot from which the group's state starts.
 fn open(options: LogOptions, now: Timestamp) -> StoreResult<Opened> {
     let (log, recovered, snapshot) = GroupLog::open_with_snapshot(options, now)?;
     Ok((log, recovered, snapshot.map(Arc::new)))

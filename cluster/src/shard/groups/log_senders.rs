@@ -1,12 +1,13 @@
-//! Keeps the entries that leaders read for members that catch up within the members'
-//! [windows](crate::shard::peer_windows).
+//! Flow control for log catch-ups: keeps the entries that a leader sends to a lagging member within
+//! the member's [window](crate::shard::peer_windows).
 //!
-//! A leader reads its next entries when it has sent the last ones, so holding a read's outcome holds
-//! the whole catch-up. A member acknowledges entries when they arrive
+//! A leader reads its next entries only after it has sent the previous entries, so holding back the
+//! outcome of a read pauses the whole catch-up. A member acknowledges entries when they arrive
 //! ([`Received`](crate::raft::types::ExtensionKind::Received)) and again when they are durable. A
-//! Go server does neither, so it gets its entries at once.
+//! Go server sends neither acknowledgement, so it gets its entries immediately.
 //!
-//! Invariant: an outcome is sent only in the term in which it was read. The log may differ later.
+//! Invariant: an outcome is sent only in the term in which it was read, because the log may differ
+//! in a later term.
 
 use crate::raft::Time;
 use crate::raft::types::{Found, Index, LogReadOutcome, PeerId, Term};
@@ -14,17 +15,18 @@ use crate::shard::peer_windows::{Offset, POLL_INTERVAL, PeerWindows, Place};
 use jetstream::shard::GroupId;
 use std::collections::{BTreeMap, VecDeque};
 
-/// A member acknowledges the arrival of entries after so many bytes.
+/// A member acknowledges the arrival of entries after this many bytes.
 pub(super) const ACKNOWLEDGED_BYTES: usize = 16 << 10;
-/// Bytes that an entry takes on a route besides its operations.
+/// The bytes that an entry takes on a route in addition to its operations.
 const OVERHEAD: usize = 128;
-/// The most bytes that a member may have been sent and not have synced. The member drops entries
-/// at [`MAX_UNWRITTEN_BYTES`](super::MAX_UNWRITTEN_BYTES).
+/// The maximum bytes that a member may have been sent without having synced them. The member drops
+/// entries at [`MAX_UNWRITTEN_BYTES`](super::MAX_UNWRITTEN_BYTES).
 const MAX_UNSYNCED_BYTES: usize = super::MAX_UNWRITTEN_BYTES / 2;
-/// A catch-up ends if its member acknowledges nothing for so long. The member then asks again.
+/// A catch-up ends if its member acknowledges nothing for this long. The member then requests a new
+/// catch-up.
 const SILENT_FOR: Time = Time::from_secs(30);
 
-/// The catch-ups of logs that one shard serves.
+/// The log catch-ups that one shard serves.
 #[derive(Default)]
 pub(super) struct LogSenders {
     windows: PeerWindows,
@@ -42,11 +44,12 @@ struct LogSender {
     held: Option<(Term, LogReadOutcome)>,
     /// The ticket with which `held` waits for the window.
     ticket: Option<u64>,
-    /// The entries that are not durable on the member; the first `arrived` ones have arrived.
+    /// The sent entries that are not yet durable on the member. The first `arrived` entries have
+    /// reached the member.
     unsynced: VecDeque<Sent>,
     arrived: usize,
     unsynced_bytes: usize,
-    /// Since when the `unsynced` entries have waited for an acknowledgement.
+    /// The time since which the `unsynced` entries have been waiting for an acknowledgement.
     waits_since: Time,
 }
 
@@ -56,7 +59,7 @@ struct Sent {
     end: Offset,
 }
 
-/// The index and the bytes of each message that an outcome becomes.
+/// Returns the index and the size of each message in which an outcome is sent.
 fn messages(outcome: &LogReadOutcome) -> Vec<(Index, usize)> {
     match &outcome.found {
         Found::Entries(records) => {
@@ -76,14 +79,15 @@ impl LogSenders {
         &self.windows
     }
 
-    /// Holds what the leader of `term` has read, until [`LogSenders::take_admitted`] returns it.
+    /// Holds the outcome of a read by the leader of `term`, until [`LogSenders::take_admitted`]
+    /// returns the outcome.
     pub(super) fn hold(&mut self, id: GroupId, term: Term, outcome: LogReadOutcome) {
         let peer = outcome.read.peer;
         self.senders.entry((id, peer)).or_default().held = Some((term, outcome));
         self.enqueue(id, peer);
     }
 
-    /// Lets a held outcome wait for the window, unless the member's disk is too far behind.
+    /// Queues a held outcome for the window, unless the member's disk is too far behind.
     fn enqueue(&mut self, id: GroupId, peer: PeerId) {
         if let Some(sender) = self.senders.get_mut(&(id, peer))
             && let Some((_, outcome)) = &sender.held
@@ -98,8 +102,8 @@ impl LogSenders {
         }
     }
 
-    /// The next outcome that may be sent, with its term. [`LogSenders::record_sent`] must follow if
-    /// the outcome is sent.
+    /// Takes the next outcome that may be sent, with its group and term. If the caller sends the
+    /// outcome, it must call [`LogSenders::record_sent`].
     pub(super) fn take_admitted(&mut self, now: Time) -> Option<(GroupId, Term, LogReadOutcome)> {
         if self.queues.is_empty() || now < self.poll_at {
             return None;
@@ -136,7 +140,8 @@ impl LogSenders {
         }
     }
 
-    /// Records that a member has got the entries up to `index`.
+    /// Records that a member has received the entries up to `index`. `is_synced` says whether the
+    /// entries are also durable.
     pub(super) fn acknowledge(
         &mut self,
         (id, peer): (GroupId, PeerId),
@@ -167,8 +172,9 @@ impl LogSenders {
         }
     }
 
-    /// Records that a member has asked anew, and so discards what is on its way. The member keeps
-    /// its place, or the transfers in a long queue would all start again just before their turn.
+    /// Records that a member has requested a new catch-up, and therefore discards the entries in
+    /// flight. The member keeps its place in the queue; otherwise, the transfers in a long queue
+    /// would all restart just before their turn.
     pub(super) fn restart(&mut self, id: GroupId, peer: PeerId) {
         let Some(sender) = self.senders.get_mut(&(id, peer)) else { return };
         if let Some(last) = std::mem::take(&mut sender.unsynced).back() {
@@ -190,7 +196,7 @@ impl LogSenders {
         }
     }
 
-    /// Ends the catch-ups whose members are silent, and forgets those that have ended.
+    /// Ends the catch-ups whose members are silent, and forgets the catch-ups that have finished.
     pub(super) fn stop_silent(&mut self, now: Time) {
         if now < self.sweep_at {
             return;
@@ -206,7 +212,8 @@ impl LogSenders {
         }
     }
 
-    /// When [`LogSenders::take_admitted`] may have an outcome.
+    /// Returns when [`LogSenders::take_admitted`] may next have an outcome, or `None` if no outcome
+    /// is queued.
     pub(super) fn deadline(&self) -> Option<Time> {
         (!self.queues.is_empty()).then_some(self.poll_at)
     }

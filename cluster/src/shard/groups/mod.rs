@@ -1,11 +1,12 @@
-//! The RAFT groups that this server is a member of: their messages, their logs, and what they have
-//! agreed on.
+//! The RAFT groups of which this server is a member: their messages, their logs, and their
+//! committed entries.
 //!
-//! [`Groups`] runs each group's engine, and passes its effects to its [`Transport`], to its log and
-//! to its owner. Other threads write the logs ([`WorkQueue`]).
+//! [`Groups`] runs each group's engine, and passes the engine's effects to the group's
+//! [`Transport`], log and owner. The *owner* is the replica or meta state that applies the group's
+//! entries. Other threads write the logs ([`WorkQueue`]).
 //!
-//! Invariant: every open group is among the due ones at its engine's deadline, unless it waits for
-//! its turn to hold an election.
+//! Invariant: every open group is scheduled for its engine's deadline, unless the group is waiting
+//! for its turn to hold an election.
 
 mod failed_logs;
 pub(crate) mod job;
@@ -50,45 +51,48 @@ use unapplied::Unapplied;
 use work_queue::WorkQueue;
 use xxhash_rust::xxh64::xxh64;
 
-/// Bytes of entries that wait for the disk from which on a follower drops new ones and a leader
-/// proposes none. Both go on when the log has written them.
+/// The limit on the bytes of a group's unwritten entries. Above the limit, a follower drops new
+/// entries and a leader proposes nothing, until the log has caught up.
 const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
 /// The bytes of unwritten entries, and of unapplied entries, that a group may keep while the entries
 /// of all groups exceed the memory budget.
 const MAX_BYTES_OVER_BUDGET: usize = 512 << 10;
-/// Bytes of a catch-up that one job writes to a log. The rest of the budget is for the stores.
+/// The maximum bytes of a catch-up that one job writes to a log. The rest of the write budget is
+/// left for the stores.
 const MAX_REFILL_BYTES: usize = super::write_budget::MAX_BYTES / 2;
-/// Bytes that are read from a log at once.
+/// The maximum bytes to read from a log at once.
 const READ_BYTES: usize = 1 << 20;
-/// The most that the entries before the snapshot, in one read for a member, may unpack to. A log
-/// keeps one block of such entries, which is 16 reads.
+/// The limit on the unpacked size of the entries before the snapshot in one read for a member. A
+/// log keeps one block of such entries, which takes 16 reads.
 const MAX_UNPACKED_BYTES: usize = 2 << 20;
-/// The most idle logs that a stop closes. Each may take two syncs, and is complete without.
+/// The maximum number of idle logs to close at shutdown. Closing a log may take two fsyncs, and an
+/// idle log is complete even if it is not closed.
 const MAX_CLOSED_AT_STOP: usize = 1_024;
-/// How long a group's turn to hold an election lasts. One that has no quorum must not keep all
-/// others waiting.
+/// How long a group's turn to hold an election lasts. A group without a quorum must not keep all
+/// other groups waiting.
 pub(super) const MAX_ELECTION: Time = Time::from_secs(5);
-/// Whom the log is read for when this server wants to know its own entries.
+/// The placeholder peer id for log reads that this server makes for itself.
 const SELF: PeerId = PeerId([0; 8]);
 
-/// What the owner of a group is told, besides its committed entries.
+/// An event for the owner of a group. Committed entries are delivered separately.
 #[derive(Clone, Debug)]
 pub(crate) enum GroupEvent {
-    /// The group can be used: its log was opened. With the last snapshot of its state.
+    /// The group's log is open and the group can be used. Carries the latest snapshot of the
+    /// group's state, if any.
     Opened(Option<Arc<Snapshot>>),
-    /// The group cannot be used.
+    /// The group cannot be used, for the given reason.
     Failed(String),
-    /// A leader's snapshot takes the place of its state.
+    /// A snapshot from the leader replaces the owner's state.
     Restore(Arc<Snapshot>),
-    /// This server leads the group, in that term.
+    /// This server leads the group in the given term.
     Leads(Term),
     /// This server does not lead the group any more.
     Follows,
-    /// Another leader is known, or none.
+    /// The known leader has changed; `None` means that no leader is known.
     Leader(Option<PeerId>),
     /// The group has removed this server.
     Removed,
-    /// Something to log about the group of this name, with [`notify`].
+    /// A notice to log about the named group, with [`notify`].
     Notice(String, Notice),
 }
 
@@ -97,36 +101,37 @@ struct Group {
     raft: Raft,
     log: GroupLog,
     deadline: Time,
-    /// When the log wants a job without having been asked.
+    /// When the log next needs a job even without new writes or reads.
     log_deadline: Option<Timestamp>,
     unapplied: Unapplied,
     /// Bytes of entries that no job of the log has taken yet.
     unwritten_bytes: usize,
-    /// The unapplied and the unwritten entries in the memory budget.
+    /// The memory budget's charge for the unapplied and the unwritten entries.
     memory: Charge,
-    /// Those entries have piled up in a catch-up, so they are written within the [`WriteBudget`].
+    /// Whether the unwritten entries come from a catch-up, and are therefore written within the
+    /// [`WriteBudget`].
     refills: bool,
-    /// Bytes of a catch-up whose arrival the leader has not been told of.
+    /// The bytes of a catch-up whose arrival has not been acknowledged to the leader.
     unacknowledged_bytes: usize,
-    /// The budget for the log's running job, or else for its next one.
+    /// The write budget for the log's running job or, if no job is running, for the next job.
     reservation: Option<Reservation>,
-    /// What it takes to open the log again.
+    /// The settings needed to reopen the log.
     origin: Box<(Config, LogOptions)>,
-    /// The log was asked for committed entries that are no longer in memory.
+    /// Whether the log has been asked to read committed entries that are no longer in memory.
     reads: bool,
-    /// The group's log is in the [`WorkQueue`].
+    /// Whether the group's log is in the [`WorkQueue`].
     has_work: bool,
-    /// Another thread has its files.
+    /// Whether a job on another thread holds the log's files.
     is_out: bool,
-    /// The shards with which [`Partners`] has it.
+    /// The partner shards under which [`Partners`] has registered this group.
     partners: SmallVec<[u64; 2]>,
-    /// The end of its last turn to hold an election; see [`Groups::wake`].
+    /// The end of the group's last turn to hold an election; see [`Groups::wake`].
     elects_until: Time,
 }
 
 impl Group {
-    /// Whether its timers stand still until [`Groups::wake`]. It still votes, and follows a leader
-    /// that it hears of.
+    /// Returns whether the group's timers are paused until [`Groups::wake`]. A paused member still
+    /// votes, and follows any leader that it hears from.
     fn awaits_election(&self, now: Time) -> bool {
         self.origin.0.managed
             && self.raft.state() != State::Leader
@@ -134,12 +139,13 @@ impl Group {
             && self.elects_until <= now
     }
 
-    /// Whether its catch-ups count in the [`WriteBudget`]. No stream may delay the meta group.
+    /// Returns whether the group's catch-ups count against the [`WriteBudget`]. The meta group is
+    /// exempt, because no stream may delay it.
     fn uses_budget(&self) -> bool {
         self.origin.0.managed && self.origin.1.storage == StorageType::File
     }
 
-    /// Whether the entries of all groups alone exceed the memory budget.
+    /// Returns whether the entries of all groups exceed the memory budget by themselves.
     fn is_over_budget(&self) -> bool {
         let memory = &self.origin.1.memory;
         memory.used_for(Purpose::RaftEntries) > memory.limit()
@@ -154,7 +160,7 @@ impl Group {
         self.memory.set_rounded(self.unapplied.bytes().max(self.unwritten_bytes) as u64);
     }
 
-    /// Makes `partners` agree with the engine. Returns whether that has changed anything.
+    /// Updates `partners` to match the engine. Returns whether anything changed.
     fn update_partners(&mut self, id: GroupId, partners: &mut Partners) -> bool {
         if self.raft.partners().map(Liveness::id).eq(self.partners.iter().copied()) {
             return false;
@@ -168,7 +174,7 @@ impl Group {
         true
     }
 
-    /// Makes `due` agree with the log.
+    /// Updates the group's entry in `due` to match the log's deadline.
     fn record_log_deadline(&mut self, id: GroupId, due: &mut BTreeSet<(Timestamp, GroupId)>) {
         if let Some(before) = std::mem::replace(&mut self.log_deadline, self.log.next_deadline()) {
             due.remove(&(before, id));
@@ -205,7 +211,7 @@ pub(crate) struct Groups {
     awaiting_budget: VecDeque<(Ticket, GroupId)>,
     senders: LogSenders,
     events: VecDeque<(GroupId, GroupEvent)>,
-    /// Groups with committed entries that were not handed up.
+    /// The groups with committed entries that have not been handed to their owners.
     ready: BTreeSet<GroupId>,
     /// See [`Groups::keep_log`].
     kept: Option<GroupId>,
@@ -223,8 +229,8 @@ pub(crate) struct Groups {
     memory_round: u64,
 }
 
-/// Whether none of the `go_servers` is, or is about to be, in a group that has the `config` and so
-/// far the `members`.
+/// Returns whether a group may use our protocol extensions: none of the `go_servers` is in the
+/// group or about to join. `members` is the membership known so far.
 fn has_extensions(go_servers: &BTreeSet<PeerId>, config: &Config, members: &PeerState) -> bool {
     let is_known = members.peers.len() >= members.cluster_size as usize;
     let mut peers = members.peers.iter().chain(&config.assigned);
@@ -232,7 +238,8 @@ fn has_extensions(go_servers: &BTreeSet<PeerId>, config: &Config, members: &Peer
 }
 
 impl Groups {
-    /// `shard` must be random.
+    /// Creates an empty set of groups. `shard` identifies this shard to its partners and must be
+    /// random.
     pub(crate) fn new(
         account: &str,
         shard: u64,
@@ -248,13 +255,13 @@ impl Groups {
         }
     }
 
-    /// The windows that the catch-ups of logs share with those of stores.
+    /// Returns the flow control windows, which log catch-ups share with store catch-ups.
     pub(crate) fn windows(&self) -> &PeerWindows {
         self.senders.windows()
     }
 
-    /// Has a group opened under an id that nobody else has. [`GroupEvent::Opened`] tells when that
-    /// is done.
+    /// Queues the opening of a group under an unused `id`. [`GroupEvent::Opened`] reports when the
+    /// group is open.
     pub(crate) fn open(&mut self, id: GroupId, config: Config, opening: Opening) {
         let name = opening.name().to_owned();
         let options = opening.options().clone();
@@ -299,10 +306,10 @@ impl Groups {
         let mut raft = Raft::new(config.clone(), &recovered, now, &mut effects);
 
         let unapplied = match earlier {
-            // The owner keeps its state, and gets the entries behind it.
+            // The owner keeps its state, and gets the entries that follow that state.
             Some(earlier) => {
-                // A member that still joins is an observer already, and must stop being one by
-                // itself.
+                // A member that is still joining is already an observer, and must stop observing on
+                // its own.
                 if raft.is_observer() != earlier.raft.is_observer() {
                     raft.set_observer(earlier.raft.is_observer(), now);
                 }
@@ -339,8 +346,8 @@ impl Groups {
         self.record_log_deadline(id);
     }
 
-    /// The log of a group has failed for a full disk: the member is gone until it can open the log
-    /// again.
+    /// Takes a member out of its group after a transient log failure, such as a full disk, until
+    /// the log can be reopened.
     fn close_for_now(&mut self, id: GroupId, out: &mut dyn Host) {
         let Some(group) = self.groups.get(&id) else { return };
         let (mut config, mut options) = (*group.origin).clone();
@@ -357,12 +364,12 @@ impl Groups {
         self.events.push_back((id, GroupEvent::Leader(None)));
     }
 
-    /// Records that an error of the disk has stopped the replica which applies a group's log.
+    /// Records that a disk error has stopped the replica that applies a group's log.
     pub(crate) fn set_broken(&mut self, id: GroupId) {
         self.failed.set_broken(id);
     }
 
-    /// Whether an error of the disk has stopped a group until the next start.
+    /// Returns whether a disk error has stopped a group until the server restarts.
     pub(crate) fn needs_restart(&self) -> bool {
         self.failed.has_broken()
     }
@@ -372,7 +379,8 @@ impl Groups {
         !self.failed.is_empty()
     }
 
-    /// Whether a group's log has failed. Its member cannot tell whether the others have a leader.
+    /// Returns whether a group's log has failed. This server then cannot tell whether the other
+    /// members have a leader.
     pub(crate) fn has_failed_log(&self, id: GroupId) -> bool {
         self.failed.contains(id)
     }
@@ -382,7 +390,7 @@ impl Groups {
         self.raft(id).is_some_and(|raft| raft.is_isolated_leader(now))
     }
 
-    /// Tries again to open the logs that failed for a full disk.
+    /// Retries opening the logs that failed for a transient reason, such as a full disk.
     pub(crate) fn reopen_due(&mut self, now: Time, wall: Timestamp, out: &mut dyn Host) {
         for group in self.failed.take_recovered(now).iter().filter_map(|id| self.groups.get(id)) {
             let name = group.transport.name();
@@ -395,12 +403,12 @@ impl Groups {
         }
     }
 
-    /// Takes the groups in which anything but heartbeats has happened since the last call.
+    /// Takes the groups that have had any activity other than heartbeats since the last call.
     pub(crate) fn take_active(&mut self) -> BTreeSet<GroupId> {
         std::mem::take(&mut self.active)
     }
 
-    /// Lets the followers of a server campaign, because that server has become unreachable.
+    /// Lets the groups that follow `server` campaign, because `server` has become unreachable.
     pub(crate) fn server_lost(&mut self, server: PeerId, now: Time, out: &mut dyn Host) {
         self.partners.server_lost(server);
         let follows = |id: &GroupId| self.raft(*id).and_then(Raft::leader) == Some(server);
@@ -409,13 +417,14 @@ impl Groups {
         }
     }
 
-    /// The groups that have timers: all that are open, not quiescent, and not waiting for their
-    /// turn to hold an election.
+    /// Returns the groups that have running timers: every group that is open, not quiescent, and
+    /// not waiting for its turn to hold an election.
     pub(crate) fn awake(&self) -> impl Iterator<Item = GroupId> {
         self.due.iter().map(|(_, id)| *id)
     }
 
-    /// Follows a change of the known servers. Groups with a Go server use no extensions from now on.
+    /// Updates the groups after a change to the known servers. From now on, groups with a Go server
+    /// use no protocol extensions.
     pub(crate) fn follow_servers(&mut self, nodes: &Nodes) {
         self.refused_servers = nodes.refused_servers();
         self.our_servers = nodes.our_servers();
@@ -426,24 +435,26 @@ impl Groups {
         self.go_servers = go_servers;
     }
 
-    /// The id of the meta group, once it has one; `None` on a stream shard.
+    /// Returns the cluster id of the meta group. Returns `None` before the group has an id, and on
+    /// a stream shard.
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id
     }
 
-    /// Sets the id that the requests of the meta group carry. Only for the meta shard.
+    /// Sets the cluster id that the meta group's requests carry. Call this only on the meta shard.
     pub(crate) fn set_cluster_id(&mut self, id: Option<ClusterId>) {
         self.cluster_id = id;
         self.groups.values_mut().for_each(|group| group.transport.set_cluster_id(id));
     }
 
-    /// A Go server that is in a group, or assigned to it.
+    /// Returns a Go server that is a member of a group or is assigned to the group, if any.
     pub(crate) fn go_server_in(&self, id: GroupId) -> Option<PeerId> {
         let assigned = self.groups.get(&id).map_or(&[][..], |group| &group.origin.0.assigned);
         self.peers(id).iter().chain(assigned).copied().find(|peer| self.go_servers.contains(peer))
     }
 
-    /// The subject of the heartbeats of other shards, for [`Groups::heartbeat_received`].
+    /// Returns the subject on which other shards send heartbeats for
+    /// [`Groups::heartbeat_received`].
     pub(crate) fn heartbeat_subject(&self) -> String {
         self.partners.subject()
     }
@@ -452,16 +463,17 @@ impl Groups {
         self.partners.received(payload, now);
     }
 
-    /// The groups that may have to be woken, since the last call: quiescent ones, and those without
-    /// a leader.
+    /// Takes the groups that may need waking and were found since the last call: quiescent groups,
+    /// and groups without a leader.
     pub(crate) fn take_suspects(&mut self) -> Vec<(GroupId, Suspicion)> {
         let mut suspects = self.partners.take_suspects();
         suspects.extend(self.leaderless.drain(..).map(|id| (id, Suspicion::Orphaned)));
         suspects
     }
 
-    /// Wakes a quiescent group if the suspicion holds. If it did, or the group has no leader, the
-    /// group may hold elections for [`MAX_ELECTION`]. Returns whether it may.
+    /// Wakes a quiescent group if the suspicion `why` proves true. If the group was woken or has no
+    /// live leader, it may hold elections for [`MAX_ELECTION`]. Returns whether the group may hold
+    /// elections.
     pub(crate) fn wake(
         &mut self,
         id: GroupId,
@@ -485,7 +497,8 @@ impl Groups {
         true
     }
 
-    /// See [`GroupLog::set_sync_interval`].
+    /// Sets the sync interval of a group's log; see [`GroupLog::set_sync_interval`]. Returns
+    /// whether the interval changed.
     pub(crate) fn set_sync_interval(
         &mut self,
         id: GroupId,
@@ -514,17 +527,17 @@ impl Groups {
         }
     }
 
-    /// The entries of a group that are not committed yet.
+    /// Returns the number of a group's entries that are not committed yet.
     pub(crate) fn uncommitted(&self, id: GroupId) -> u64 {
         self.raft(id).map_or(0, |raft| raft.last().index.0.saturating_sub(raft.progress().0.0))
     }
 
-    /// The last entry of a group that its owner has got.
+    /// Returns the index of the last entry that was handed to the group's owner.
     pub(crate) fn handed_over(&self, id: GroupId) -> Index {
         self.groups.get(&id).map(|group| group.unapplied.handed_over()).unwrap_or_default()
     }
 
-    /// Whether a group's log is too far behind to take more entries.
+    /// Returns whether a group's log has too many unwritten entries to accept more.
     pub(crate) fn is_congested(&self, id: GroupId) -> bool {
         self.groups.get(&id).is_some_and(|group| {
             group.unwritten_bytes > MAX_UNWRITTEN_BYTES
@@ -547,8 +560,9 @@ impl Groups {
         memory.record_release();
     }
 
-    /// The last applied entry of a group and the entries up to it, if a snapshot of its owner can
-    /// replace some.
+    /// Returns a group's last applied index, and the number of log entries that a snapshot at that
+    /// index would replace. Returns `None` if there are no such entries, or if the owner has not
+    /// applied all entries that it was handed.
     pub(crate) fn compactable(&self, id: GroupId) -> Option<(Index, u64)> {
         let group = self.groups.get(&id)?;
         let applied = group.raft.progress().1;
@@ -564,7 +578,7 @@ impl Groups {
         }
     }
 
-    /// The account that carries the messages of a group.
+    /// Returns the account that carries a group's messages.
     pub(crate) fn traffic_account(&self, id: GroupId) -> &str {
         let unopened = self.opening.get(&id).map(|unopened| &unopened.account);
         unopened
@@ -572,7 +586,7 @@ impl Groups {
             .unwrap_or(&self.account)
     }
 
-    /// The members of a group, or its assigned peers until its log is open.
+    /// Returns the members of a group or, until the group's log is open, the assigned peers.
     pub(crate) fn peers(&self, id: GroupId) -> &[PeerId] {
         match self.raft(id) {
             Some(raft) => &raft.members().peers,
@@ -596,17 +610,18 @@ impl Groups {
         }
     }
 
-    /// Makes the next [`Groups::leave`] of a group leave its log on the disk.
+    /// Makes the next [`Groups::leave`] keep the log on disk, if that call is for the group `id`.
     pub(crate) fn keep_log(&mut self, id: GroupId) {
         self.kept = Some(id);
     }
 
-    /// Has another thread remove a directory.
+    /// Queues a directory for removal by another thread.
     pub(crate) fn remove_dir(&mut self, disk: SharedDisk, dir: PathBuf) {
         self.work.remove_dir(disk, dir);
     }
 
-    /// Leaves a group, and removes the directory of its log.
+    /// Leaves a group, and removes the directory of its log unless [`Groups::keep_log`] was called
+    /// for the group.
     pub(crate) fn leave(
         &mut self,
         id: GroupId,
@@ -614,7 +629,7 @@ impl Groups {
         dir: PathBuf,
         out: &mut dyn Host,
     ) {
-        // The last held message may hand the leadership over.
+        // The last held message may be a leadership transfer.
         self.send_held(id, out);
 
         let was_postponed = self.work.cancel_opening(id);
@@ -648,22 +663,24 @@ impl Groups {
         self.groups.get(&id).map(|group| &group.log)
     }
 
-    /// The next event.
+    /// Takes the next event for a group's owner, if any.
     pub(crate) fn take_event(&mut self) -> Option<(GroupId, GroupEvent)> {
         self.events.pop_front()
     }
 
-    /// Groups with entries to apply, in a circle that begins at the id `first`.
+    /// Returns the groups with entries to apply, in id order, starting at `first` and wrapping
+    /// around.
     pub(crate) fn ready(&self, first: GroupId) -> impl Iterator<Item = GroupId> {
         self.ready.range(first..).chain(self.ready.range(..first)).copied()
     }
 
-    /// Whether [`Groups::take_event`] has something.
+    /// Returns whether [`Groups::take_event`] has an event.
     pub(crate) fn has_events(&self) -> bool {
         !self.events.is_empty()
     }
 
-    /// The next entry that a group has agreed on. The owner applies it before it asks again.
+    /// Takes a group's next committed entry, or returns `None` if no entry is available in memory.
+    /// The owner must apply the entry before taking the next.
     pub(crate) fn take_committed(&mut self, id: GroupId) -> Option<Arc<Record>> {
         let group = self.groups.get_mut(&id)?;
         let record = group.unapplied.take();
@@ -691,7 +708,8 @@ impl Groups {
         self.call(id, now, out, |raft, effects| raft.step(input, now, effects));
     }
 
-    /// Calls the engine of a group, and carries out what follows.
+    /// Calls the engine of a group, and carries out the resulting effects. Returns `None` if the
+    /// group is not open.
     pub(crate) fn call<T>(
         &mut self,
         id: GroupId,
@@ -735,7 +753,7 @@ impl Groups {
     /// Proposes operations to a group that this server leads.
     ///
     /// # Errors
-    /// When it does not lead it in that term.
+    /// Fails if this server does not lead the group in `term`.
     pub(crate) fn propose(
         &mut self,
         id: GroupId,
@@ -788,13 +806,13 @@ impl Groups {
             _ => false,
         };
         let is_vote_request = matches!(message, Incoming::VoteRequest { .. });
-        // The member fetches what it has dropped when its disk has caught up.
+        // A congested member drops the entry, and fetches it again when its disk has caught up.
         if !(is_entry && self.is_congested(id)) {
             self.step(id, Input::Message(message), now, out);
         }
 
-        // A candidate whose log is worse keeps trying until this member campaigns, so they share
-        // its turn.
+        // A candidate with a less up-to-date log keeps trying until this member campaigns, so this
+        // member shares the candidate's turn.
         let has_refused = |group: &&mut Group| group.raft.hard_state().vote.is_none();
         if is_vote_request && let Some(group) = self.groups.get_mut(&id).filter(has_refused) {
             group.elects_until = now + MAX_ELECTION;
@@ -802,7 +820,8 @@ impl Groups {
         self.send_admitted(now, out);
     }
 
-    /// The flow control of catch-ups, on both sides, for a message of so many `bytes`.
+    /// Updates catch-up flow control, as sender or as receiver, for a received message of size
+    /// `bytes`.
     fn follow_catch_up(
         &mut self,
         id: GroupId,
@@ -862,7 +881,8 @@ impl Groups {
             if raft.hard_state().term != term {
                 continue;
             }
-            // The member has ended its catch-up, or is gone. These bytes reach no link.
+            // Without interest, the member has ended its catch-up or is gone, so the bytes reach no
+            // link and are not charged.
             if out.has_interest(transport.account(), &inbox.0) {
                 self.senders.record_sent(id, &outcome, now);
             }
@@ -870,18 +890,18 @@ impl Groups {
         }
     }
 
-    /// When [`Groups::tick`] has something to do.
+    /// Returns when [`Groups::tick`] must be called next, if at all.
     pub(crate) fn deadline(&self) -> Option<Time> {
         let due = self.due.first().map(|(at, _)| *at);
         [due, self.partners.deadline(), self.senders.deadline()].into_iter().flatten().min()
     }
 
-    /// When a log wants to be written to without having been asked.
+    /// Returns the earliest time at which a log needs a job even without new writes or reads.
     pub(crate) fn log_deadline(&self) -> Option<Timestamp> {
         self.logs_due.first().map(|(at, _)| *at)
     }
 
-    /// Does what has fallen due.
+    /// Runs the timers that are due.
     pub(crate) fn tick(
         &mut self,
         parameters: &Parameters,
@@ -908,7 +928,7 @@ impl Groups {
 
             self.step(id, Input::Time, now, out);
             if self.due.contains(&(at, id)) {
-                // It wants to be called at once again: others come first.
+                // The group asks to be called again immediately. Let the other groups run first.
                 self.due.remove(&(at, id));
                 let later = now + Time::from_millis(1);
                 self.due.insert((later, id));
@@ -943,7 +963,7 @@ impl Groups {
         }
     }
 
-    /// The work for other threads.
+    /// Returns the queue of work for other threads.
     pub(crate) fn work(&self) -> &WorkQueue {
         &self.work
     }
@@ -1004,7 +1024,7 @@ impl Groups {
         }
     }
 
-    /// Takes the results of work that another thread has done.
+    /// Handles the results of work that another thread has done.
     pub(crate) fn finish(&mut self, work: GroupWork, now: Time, out: &mut dyn Host) {
         let jobs = match work {
             GroupWork::Open(opening) => return self.opened(*opening, now, out),
@@ -1056,8 +1076,9 @@ impl Groups {
         self.work.cancel_records(id);
     }
 
-    /// Sends a member what was read for it. The few entries that a log keeps behind its snapshot may
-    /// unpack to gigabytes. The member then gets the snapshot, and the messages by a paced catch-up.
+    /// Sends a member the entries that were read for it. The few entries that a log keeps from
+    /// before its snapshot may unpack to gigabytes. In that case, the member gets the snapshot
+    /// instead, and fetches the messages in a paced catch-up.
     fn send_read(&mut self, id: GroupId, outcome: LogReadOutcome, now: Time, out: &mut dyn Host) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         if let Found::Entries(records) = &outcome.found {
@@ -1082,7 +1103,8 @@ impl Groups {
         }
     }
 
-    /// Takes the committed entries that were read from the log because they had left memory.
+    /// Accepts committed entries that were read back from the log because they were no longer in
+    /// memory.
     fn read_again(&mut self, id: GroupId, found: Found) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         group.reads = false;
@@ -1091,7 +1113,7 @@ impl Groups {
                 group.unapplied.add_read(entries);
                 self.ready.insert(id);
             }
-            // Its snapshot has taken their place, and is handed up by itself.
+            // A snapshot has replaced the entries, and is handed to the owner separately.
             Found::Snapshot(_) => drop(self.ready.insert(id)),
             Found::Nothing => {
                 let text = "entries that are to be applied cannot be read".to_owned();
@@ -1105,8 +1127,8 @@ impl Groups {
         let Effects { writes, reads, messages, events } = effects;
         let Some(group) = self.groups.get_mut(&id) else { return };
 
-        // A request takes its way back through a gateway only if its inbox is subscribed to
-        // already.
+        // Subscribe first: a reply finds its way back through a gateway only if the request's inbox
+        // already has a subscription.
         for event in &events {
             if let Event::Subscribe(inbox) = event {
                 group.transport.subscribe(inbox, out);
@@ -1196,7 +1218,7 @@ impl Groups {
         self.events.push_back((id, event));
     }
 
-    /// Syncs and settles all logs, for a clean stop. Waits for the disk.
+    /// Syncs and settles all logs for a clean shutdown. Blocks until the disk has finished.
     pub(crate) fn stop(&mut self, now: Timestamp, parallel_for: &ParallelFor) {
         let begun = self.work.take_lone_jobs();
         self.run_at_once(begun, parallel_for);
@@ -1209,8 +1231,8 @@ impl Groups {
         self.run_at_once(last, parallel_for);
     }
 
-    /// Runs jobs on several threads, and gives the logs their files back. Nobody is told of their
-    /// events.
+    /// Runs jobs on several threads, and returns the files to their logs. The events of the jobs
+    /// are discarded.
     fn run_at_once(
         &mut self,
         jobs: impl IntoIterator<Item = (GroupId, LogJob)>,

@@ -1,19 +1,20 @@
-//! The heartbeats between shards that stand for those of their quiescent groups.
+//! Heartbeats between shards, which replace the heartbeats of the shards' quiescent groups.
 //!
-//! Two shards of different servers are **partners** while a group is quiescent between them. Each
-//! sends the other one heartbeat, however many groups they share. It comes from the pass that also
-//! runs those groups, so a shard that hangs falls silent.
+//! Two shards on different servers are **partners** while they share a quiescent group. Each
+//! partner sends the other a single heartbeat per interval, however many groups they share. The
+//! heartbeat is sent by the same pass that runs those groups, so a shard that hangs stops sending
+//! heartbeats.
 //!
 //! ```text
 //! $JSC.BEAT.<id of the receiver>:  u64 id of the sender · 64 × u32 digest
 //! ```
 //!
-//! A digest sums up the names and last entries of the shared groups that hash to it. A member that
-//! has missed its group's waking, or whose partner has lost the group, would otherwise sleep for
-//! ever. A difference that stays the same over some heartbeats is no message in transit, and wakes
-//! the groups of that digest.
+//! A digest summarizes the names and last entries of the shared groups that hash to it. Without
+//! digests, a member would sleep forever if it missed the waking of its group, or if its partner
+//! lost the group. A difference that stays the same over several heartbeats cannot be caused by a
+//! message in transit, so it wakes the groups of that digest.
 //!
-//! Invariant: a partner's digests are those of its groups.
+//! Invariant: a partner's digests always match the groups registered for the partner.
 
 use crate::raft::types::PeerId;
 use crate::raft::{Liveness, Parameters, Time};
@@ -23,17 +24,18 @@ use std::collections::BTreeMap;
 
 pub(crate) const PREFIX: &str = "$JSC.BEAT.";
 const DIGESTS: usize = 64;
-/// How often a difference must repeat itself.
+/// How many times a difference must repeat before it wakes groups.
 const REPEATS: u8 = 2;
-/// How often in a heartbeat interval the partners' silence is checked.
+/// How many times per heartbeat interval the shard checks for silent partners.
 const CHECKS_PER_HEARTBEAT: u32 = 4;
 
-/// Why a group that has no timers is looked at. The later kind is the stronger.
+/// The reason for checking a group whose timers have stopped. A later variant is a stronger reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Suspicion {
-    /// It is woken if it [is orphaned](crate::raft::Raft::is_orphaned) or has no leader by then.
+    /// The group is woken if it [is orphaned](crate::raft::Raft::is_orphaned) or has no leader when
+    /// it is checked.
     Orphaned,
-    /// A partner disagrees about it, or about another group of the same digest.
+    /// A partner disagrees about the group, or about another group with the same digest.
     Differs,
 }
 
@@ -43,13 +45,13 @@ struct Partner {
     /// The groups shared with this partner, each with the hash of its name and last entry.
     groups: BTreeMap<GroupId, u64>,
     digests: [u32; DIGESTS],
-    /// The last difference of each digest, and how often it has come again.
+    /// The last difference in each digest, and how many times the difference has repeated.
     differences: [(u32, u8); DIGESTS],
-    /// The partner's silence was reported.
+    /// Whether the partner's silence has been reported.
     is_lost: bool,
 }
 
-/// The partners of one shard; see the module.
+/// The partners of one shard: the shards on other servers with which it shares quiescent groups.
 #[derive(Default)]
 pub(super) struct Partners {
     own: u64,
@@ -74,7 +76,8 @@ impl Partner {
 }
 
 impl Partners {
-    /// `own` must be new at each start of the shard.
+    /// Creates an empty set of partners. `own` is this shard's id, which must be new at each
+    /// startup.
     pub(super) fn new(own: u64) -> Partners {
         Partners { own, ..Partners::default() }
     }
@@ -83,14 +86,15 @@ impl Partners {
         self.own
     }
 
-    /// The subject on which this shard gets heartbeats.
+    /// Returns the subject on which this shard receives heartbeats.
     pub(super) fn subject(&self) -> String {
         subject(self.own)
     }
 
-    /// The partner that a group's message names; `None` while it is lost. A new one is forgotten at
-    /// the next check unless it gets a group. Only heartbeats keep it alive: a group's messages may
-    /// travel in a tenant's account.
+    /// Returns the liveness of the partner that a group's message names, or `None` while the
+    /// partner is lost. An unknown partner is added, and is forgotten at the next check unless it
+    /// gets a group. Only heartbeats keep a partner alive, because a group's messages may travel in
+    /// a tenant's account.
     pub(super) fn named(&mut self, id: u64, server: PeerId, now: Time) -> Option<Liveness> {
         let partner = self.partners.entry(id).or_insert_with(|| {
             let liveness = Liveness::new(id);
@@ -107,7 +111,8 @@ impl Partners {
         (!partner.is_lost).then(|| partner.liveness.clone())
     }
 
-    /// Sets a group's hash with a partner; `None` takes the group away.
+    /// Sets the hash of a group that is shared with a partner. `None` removes the group from the
+    /// partner.
     pub(super) fn set(&mut self, partner: u64, group: GroupId, hash: Option<u64>) {
         let Some(partner) = self.partners.get_mut(&partner) else { return };
         let old = match hash {
@@ -117,7 +122,7 @@ impl Partners {
         old.into_iter().chain(hash).for_each(|hash| partner.toggle(hash));
     }
 
-    /// Takes a heartbeat. One that is malformed, or not from a partner, is ignored.
+    /// Handles a heartbeat. Ignores a heartbeat that is malformed or does not come from a partner.
     pub(super) fn received(&mut self, payload: &[u8], now: Time) {
         let Some((id, digests)) = payload.split_first_chunk() else { return };
         let Some(partner) = self.partners.get_mut(&u64::from_le_bytes(*id)) else { return };
@@ -146,13 +151,13 @@ impl Partners {
         }
     }
 
-    /// When [`Partners::tick`] has something to do.
+    /// Returns when [`Partners::tick`] must be called next, or `None` if there are no partners.
     pub(super) fn deadline(&self) -> Option<Time> {
         (!self.partners.is_empty()).then_some(self.check_due)
     }
 
-    /// Sends the heartbeats that are due, in the system `account`, and suspects the groups of
-    /// partners that have gone.
+    /// Sends the due heartbeats in the system `account`, and marks the groups of silent partners as
+    /// suspects.
     pub(super) fn tick(
         &mut self,
         account: &str,
@@ -186,7 +191,7 @@ impl Partners {
         }
     }
 
-    /// Suspects the groups that are shared with a server which has become unreachable.
+    /// Marks as suspects the groups that are shared with a server that has become unreachable.
     pub(super) fn server_lost(&mut self, server: PeerId) {
         for partner in self.partners.values_mut().filter(|partner| partner.server == server) {
             partner.liveness.disconnect();
@@ -195,7 +200,7 @@ impl Partners {
         }
     }
 
-    /// Suspects all groups, because a Go server has come.
+    /// Marks all shared groups as suspects, because a Go server has joined.
     pub(super) fn suspect_all(&mut self) {
         let groups = self.partners.values().flat_map(|partner| partner.groups.keys());
         self.suspects.extend(groups.map(|id| (*id, Suspicion::Orphaned)));

@@ -1,7 +1,8 @@
-//! The messages of one RAFT group, as NATS messages under subjects that name the group.
+//! Carries the messages of one RAFT group as NATS messages, on subjects that contain the group's
+//! name.
 //!
-//! Invariant: they leave in their order, also behind a large append entry that a job encodes. Only
-//! a leader is subscribed to proposals.
+//! Invariant: messages are sent in order, even when they wait behind a large append entry that a
+//! job is encoding. Only a leader subscribes to proposals.
 
 use crate::raft::types::{
     AppendEntryResponse, Extension, Inbox, PeerId, Record, VoteRequest, VoteResponse,
@@ -15,22 +16,23 @@ use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Bytes of entries from which on a job encodes their append entry. Copying 10 MB to fresh memory
-/// takes about 7 ms.
+/// The size of the entries at or above which a job encodes their append entry. Copying 10 MB to
+/// fresh memory takes about 7 ms.
 pub(crate) const LARGE_RECORD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 2 << 20 };
-/// How long messages wait for that job before the group's next step sends them. All threads may be
-/// waiting for the disk, and followers that miss heartbeats elect another leader.
+/// How long messages wait for an encoding job before the group's next step sends them itself. The
+/// limit is needed because all threads may be waiting for the disk, and followers that miss
+/// heartbeats elect another leader.
 const LONGEST_HOLD: Time = Time::from_millis(100);
-/// The most large append entries of a group that wait for jobs. A catch-up reads them as fast as it
-/// can.
+/// The maximum number of a group's large append entries that may wait for jobs. A catch-up reads
+/// such entries as fast as it can.
 const MAX_HELD_RECORDS: usize = 2;
 /// The subjects of every member: vote requests and append entries.
 const MEMBER_KINDS: [&str; 2] = ["V", "AE"];
 /// The subjects of the leader: proposals and removals of peers.
 const LEADER_KINDS: [&str; 2] = ["P", "RP"];
-/// How the inboxes begin on which a member gets votes and confirmations.
+/// The prefix of the inboxes on which a member receives votes and confirmations.
 const RESPONSE_PREFIX: &[u8] = b"$NRG.R.";
-/// How the inboxes begin on which a member gets the entries of a catch-up.
+/// The prefix of the inboxes on which a member receives the entries of a catch-up.
 pub(super) const CATCH_UP_PREFIX: &[u8] = b"$NRG.CR.";
 
 /// Sends and decodes the NATS messages of one RAFT group.
@@ -40,16 +42,18 @@ pub(super) struct Transport {
     account: Arc<str>,
     leads: bool,
     entries_subject: String,
-    /// A large append entry that a job encodes, and the messages that must not overtake it.
+    /// A large append entry that a job is encoding, followed by the messages that must not overtake
+    /// the entry.
     unsent: VecDeque<Outgoing>,
     /// See [`LONGEST_HOLD`].
     held_until: Time,
-    /// Follows the inbox in reply subjects, the one place where Go servers accept anything.
+    /// The id to append to the inbox in reply subjects, which is the only place where Go servers
+    /// accept arbitrary data.
     cluster_id: Option<ClusterId>,
 }
 
 impl Transport {
-    /// Subscribes as a follower of the group `name`.
+    /// Creates the transport for the group `name`, and subscribes as a follower.
     pub(super) fn new(
         id: GroupId,
         name: String,
@@ -87,7 +91,7 @@ impl Transport {
         self.cluster_id = id;
     }
 
-    /// Whether a cluster id may follow this inbox.
+    /// Returns whether a cluster id may be appended to `inbox`.
     fn takes_cluster_id(&self, inbox: &[u8]) -> bool {
         self.name == meta::NAME && inbox.starts_with(RESPONSE_PREFIX)
     }
@@ -99,8 +103,8 @@ impl Transport {
         }
     }
 
-    /// The subscriptions of an inbox. They do not depend on the cluster id, so that no response is
-    /// lost when the group gets one.
+    /// Returns the subjects to subscribe to for an inbox. The subjects do not depend on the cluster
+    /// id, so no response is lost when the group gets its id.
     fn subscriptions(&self, inbox: &Inbox) -> impl Iterator<Item = String> {
         let plain = String::from_utf8_lossy(&inbox.0).into_owned();
         let with_id = self.takes_cluster_id(&inbox.0).then(|| format!("{plain}.*"));
@@ -133,7 +137,8 @@ impl Transport {
         LEADER_KINDS.iter().for_each(|kind| change(self, &Inbox(self.subject(kind).into()), out));
     }
 
-    /// Moves to another account. The engine must subscribe to its inboxes again.
+    /// Moves the group's messages to another account. The engine must then subscribe to its inboxes
+    /// again.
     pub(super) fn move_to(&mut self, account: &str, out: &mut dyn Host) {
         out.unsubscribe_all(Target::Group(self.id));
         self.account = account.into();
@@ -143,8 +148,9 @@ impl Transport {
         }
     }
 
-    /// Sends a message, unless it is large or waits behind a large one. Returns a record that a job
-    /// must encode now, for [`Transport::send_encoded`].
+    /// Sends a message, or holds it if it is a large append entry or must wait behind such an
+    /// entry. Returns `Some` with a record that a job must now encode for
+    /// [`Transport::send_encoded`].
     pub(super) fn send(
         &mut self,
         message: Outgoing,
@@ -164,8 +170,8 @@ impl Transport {
         to_encode
     }
 
-    /// Sends a large append entry, and the messages that have waited for it. Returns the next
-    /// record to encode.
+    /// Sends an encoded large append entry, and the messages that waited behind it. Returns the
+    /// next record to encode, if any.
     pub(super) fn send_encoded(
         &mut self,
         record: &Arc<Record>,
@@ -173,7 +179,7 @@ impl Transport {
         now: Time,
         out: &mut dyn Host,
     ) -> Option<Arc<Record>> {
-        // A step may have sent it meanwhile.
+        // A step may have sent the record meanwhile.
         let Outgoing::AppendEntry { to, record: first, reply } = self.unsent.front()? else {
             return None;
         };
@@ -190,7 +196,8 @@ impl Transport {
         rest.fold(None, |next, message| self.send(message, now, out).or(next))
     }
 
-    /// Whether the step must send the held messages itself, because jobs do not keep up.
+    /// Returns whether the step must send the held messages itself, because the encoding jobs are
+    /// not keeping up.
     pub(super) fn holds_too_much(&self, now: Time) -> bool {
         !self.unsent.is_empty()
             && (now >= self.held_until
@@ -216,7 +223,7 @@ impl Transport {
             }
             Outgoing::VoteResponse { to, response } => deliver(&to.0, &none, &response.encode()),
             Outgoing::AppendEntry { to, record, reply } => {
-                // One that is too long to be written down was not taken into the log either.
+                // A record that is too long to encode was not accepted into the log either.
                 let Ok(bytes) = record.bytes() else { return };
                 match to {
                     Some(to) => deliver(&to.0, &reply.0, bytes),
@@ -235,7 +242,8 @@ impl Transport {
         }
     }
 
-    /// Decodes a message; `None` for a subject that the group does not know any more.
+    /// Decodes a message. Returns `None` for a message to ignore, for example on a subject that the
+    /// group no longer uses.
     pub(super) fn read(
         &self,
         raft: &Raft,

@@ -1,18 +1,18 @@
 //! The entries of a RAFT group that are in its log but not yet handed to its owner.
 //!
-//! The newest entries stay in memory until they are handed over. Older ones are read from the log
-//! again, so an owner that is far behind costs no memory.
+//! The newest entries stay in memory until they are handed over. Older entries are read back from
+//! the log, so an owner that is far behind needs no extra memory.
 //!
-//! Invariant: the owner gets only committed entries, in order and once.
+//! Invariant: the owner gets only committed entries, in order and exactly once.
 
 use crate::raft::types::{Index, LogWrite, Record};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Bytes of the newest entries that are kept.
+/// The size of the newest entries that are kept in memory.
 const KEPT_BYTES: usize = 32 << 20;
 
-/// A group's unapplied entries; see the module documentation.
+/// The entries of a group that have not been handed to the group's owner yet.
 pub(crate) struct Unapplied {
     /// Committed entries that were read from the log; they directly follow `handed_over`.
     read: VecDeque<Arc<Record>>,
@@ -28,7 +28,7 @@ fn index_of(record: &Record) -> Index {
 }
 
 impl Unapplied {
-    /// The owner has everything up to `index`.
+    /// Creates the state for an owner that already has all entries up to `index`.
     pub(super) fn after(index: Index) -> Unapplied {
         Unapplied {
             read: VecDeque::new(),
@@ -48,7 +48,8 @@ impl Unapplied {
         self.committed = self.committed.max(index);
     }
 
-    /// A snapshot replaces the entries up to `index`. False if the owner has them all.
+    /// Records that a snapshot replaces the entries up to `index`. Returns `false`, and changes
+    /// nothing, if the owner already has all of these entries.
     pub(super) fn restore(&mut self, index: Index) -> bool {
         let is_ahead = index > self.handed_over;
         if is_ahead {
@@ -57,7 +58,7 @@ impl Unapplied {
         is_ahead
     }
 
-    /// Follows a write to the log. Returns the bytes that it appends.
+    /// Mirrors a write to the log. Returns the number of bytes that the write appends.
     pub(super) fn record(&mut self, write: &LogWrite) -> usize {
         match write {
             LogWrite::Append(record) => {
@@ -88,12 +89,13 @@ impl Unapplied {
         0
     }
 
-    /// The bytes of the newest entries.
+    /// Returns the size of the newest entries that are kept in memory.
     pub(super) fn bytes(&self) -> usize {
         self.newest_bytes
     }
 
-    /// Leaves the oldest entries to the log, until at most `bytes` are in memory.
+    /// Drops the oldest entries from memory until at most `bytes` remain. The entries stay in the
+    /// log.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
         while self.newest_bytes > bytes && self.pop_oldest().is_some() {}
     }
@@ -104,7 +106,7 @@ impl Unapplied {
         Some(record)
     }
 
-    /// The next committed entry, if it is in memory.
+    /// Takes the next committed entry, if it is in memory.
     pub(super) fn take(&mut self) -> Option<Arc<Record>> {
         let next = self.handed_over.next();
         while self.newest.front().is_some_and(|record| index_of(record) < next) {
@@ -124,7 +126,8 @@ impl Unapplied {
         Some(record)
     }
 
-    /// The committed entries that have to be read from the log when [`Unapplied::take`] has none.
+    /// Returns the first and last index of the committed entries that must be read from the log
+    /// when [`Unapplied::take`] returns `None`.
     pub(super) fn missing(&self) -> Option<(Index, Index)> {
         let kept = self.newest.front().map_or(self.committed, |record| index_of(record).before());
         let (from, through) = (self.handed_over.next(), kept.min(self.committed));

@@ -1,8 +1,8 @@
-//! The work of a shard's RAFT groups that waits for another thread, and the order in which threads
-//! get it. The logs of groups that write at the same time share their syncs.
+//! Queues the work of a shard's RAFT groups for other threads, and decides the order in which
+//! threads get the work. Logs that are written at the same time share their fsyncs.
 //!
-//! Invariant: no log is opened in a directory that is still to be removed, and no directory is
-//! removed while a thread has its log.
+//! Invariant: no log is opened in a directory that is waiting to be removed, and no directory is
+//! removed while a thread holds its log.
 
 use super::job::{GroupWork, Opening};
 use crate::raft::storage::LogJob;
@@ -13,17 +13,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How many jobs of open logs go ahead of each opening. A new group soon needs several such jobs
-/// for its election. If logs were opened faster than those are done, the votes of all groups would
-/// wait behind thousands of them.
+/// How many jobs of open logs run before each opening. A new group soon needs several such jobs for
+/// its election. If logs were opened faster than these jobs complete, the votes of all groups would
+/// wait behind thousands of jobs.
 const LONE_JOBS_PER_OPENING: u8 = 15;
-/// The most jobs of logs that one thread runs together. It bounds what one commit of the journal
-/// holds in memory.
+/// The maximum number of log jobs that one thread runs together. The limit bounds the memory that
+/// one journal commit holds.
 const MAX_SHARED_JOBS: usize = 256;
-/// The logs that may wait for the disk before elections and transfers slow down.
+/// The number of logs that may wait for the disk before elections and leadership transfers are
+/// slowed down.
 const MAX_BACKLOG: usize = 128;
 
-/// Begins the next job of a group's log, if it has one.
+/// Begins the next job of a group's log, if the log has work.
 type Begin<'a> = dyn FnMut(GroupId) -> Option<LogJob> + 'a;
 
 /// The work of a shard's RAFT groups that waits for another thread.
@@ -31,10 +32,10 @@ type Begin<'a> = dyn FnMut(GroupId) -> Option<LogJob> + 'a;
 pub(crate) struct WorkQueue {
     /// Groups whose logs have something to write or read.
     logs: VecDeque<GroupId>,
-    /// Jobs that wait for their own files. Each gets a thread, so that shared syncs do not wait
-    /// behind them.
+    /// The jobs that wait for I/O on their own files. Each job gets its own thread, so that shared
+    /// fsyncs do not wait behind these jobs.
     lone_jobs: VecDeque<(GroupId, LogJob)>,
-    /// The jobs of logs that have begun and not finished.
+    /// The number of log jobs that have begun but not finished.
     open_jobs: usize,
     /// See [`WorkQueue::next`].
     shared_first: bool,
@@ -43,16 +44,18 @@ pub(crate) struct WorkQueue {
     /// See [`WorkQueue::gives_way`].
     jobs_ahead: u8,
     openings: VecDeque<Opening>,
-    /// Openings that wait for all others.
+    /// The openings that run only after all other openings.
     late_openings: VecDeque<Opening>,
-    /// Openings that wait for the removal of an earlier log: a server can leave a group and join it
-    /// again at once.
+    /// The openings that wait for the removal of an earlier log, because a server can leave a group
+    /// and rejoin it immediately.
     postponed: Vec<Opening>,
-    /// The first of each group's unsent messages.
+    /// The large records to encode. Each record is the first of its group's unsent messages.
     large_records: VecDeque<(GroupId, Arc<Record>)>,
-    /// Directories of groups that were left while another thread had their files.
+    /// The directories to remove when a thread returns the files of a group that this server has
+    /// left.
     leaving: BTreeMap<GroupId, (SharedDisk, PathBuf)>,
-    /// Directories that another thread has too, and whose removal nobody has asked for yet.
+    /// The directories of left groups whose files another thread also still holds, but whose
+    /// removal has not been requested.
     kept: BTreeMap<GroupId, PathBuf>,
     removals: VecDeque<(SharedDisk, PathBuf)>,
     /// Directories that jobs are removing.
@@ -68,7 +71,7 @@ impl WorkQueue {
         self.open_jobs -= count;
     }
 
-    /// Takes the jobs of logs that have begun, and that no thread has yet.
+    /// Takes the log jobs that have begun but have not been given to a thread yet.
     pub(crate) fn take_lone_jobs(&mut self) -> VecDeque<(GroupId, LogJob)> {
         std::mem::take(&mut self.lone_jobs)
     }
@@ -84,12 +87,13 @@ impl WorkQueue {
         }
     }
 
-    /// Queues the opening of a log that has failed, and whose group is not left.
+    /// Queues the reopening of a failed log whose group this server has not left.
     pub(crate) fn push_reopening(&mut self, opening: Opening) {
         self.openings.push_back(opening);
     }
 
-    /// Drops a group's opening if it waits for a removal. Returns whether it did.
+    /// Drops a group's opening if the opening is waiting for a removal. Returns whether an opening
+    /// was dropped.
     pub(crate) fn cancel_opening(&mut self, id: GroupId) -> bool {
         self.postponed.extract_if(.., |opening| opening.id() == id).count() > 0
     }
@@ -104,7 +108,7 @@ impl WorkQueue {
         self.large_records.retain(|(other, _)| *other != id);
     }
 
-    /// Removes a directory, once no thread has the log in it.
+    /// Queues a directory for removal as soon as no thread holds the log in it.
     pub(crate) fn remove_dir(&mut self, disk: SharedDisk, dir: PathBuf) {
         match self.kept.iter().find(|(_, kept)| **kept == dir) {
             Some((&id, _)) => self.remove_dir_when_returned(id, disk, dir),
@@ -112,7 +116,8 @@ impl WorkQueue {
         }
     }
 
-    /// Records that a group was left with its directory in place, while another thread has its log.
+    /// Records that this server has left a group and keeps its directory, while another thread
+    /// still holds the group's log.
     pub(crate) fn keep_dir_until_returned(&mut self, id: GroupId, dir: PathBuf) {
         self.kept.insert(id, dir);
     }
@@ -122,7 +127,7 @@ impl WorkQueue {
         self.leaving.insert(id, (disk, dir));
     }
 
-    /// Records that another thread has returned the log of a group that was left.
+    /// Records that another thread has returned the log of a group that this server has left.
     pub(crate) fn returned(&mut self, id: GroupId) {
         self.kept.remove(&id);
         self.removals.extend(self.leaving.remove(&id));
@@ -140,7 +145,7 @@ impl WorkQueue {
         self.logs.len() + self.open_jobs > MAX_BACKLOG
     }
 
-    /// Whether [`WorkQueue::next`] has something.
+    /// Returns whether any work is queued for [`WorkQueue::next`].
     pub(crate) fn has_work(&self) -> bool {
         !self.logs.is_empty()
             || !self.lone_jobs.is_empty()
@@ -150,8 +155,8 @@ impl WorkQueue {
             || !self.removals.is_empty()
     }
 
-    /// The next work for another thread. Writes that share a sync take turns with all other work,
-    /// so that neither waits for a long queue of the other.
+    /// Takes the next work for another thread. Writes that share an fsync alternate with all other
+    /// work, so that neither kind waits behind a long queue of the other kind.
     pub(crate) fn next(&mut self, begin: &mut Begin<'_>) -> Option<GroupWork> {
         self.shared_first = !self.shared_first;
         if self.shared_first {
@@ -161,8 +166,9 @@ impl WorkQueue {
         }
     }
 
-    /// Whether a waiting job of the engine goes ahead of the groups' work, as every fourth one
-    /// does. A server that is short of processor time always has a log to write.
+    /// Returns whether a waiting job of the engine should run before the groups' work, which is
+    /// true on every fourth call. Otherwise the engine's jobs could starve, because a server that
+    /// is short of CPU time always has a log to write.
     pub(crate) fn gives_way(&mut self) -> bool {
         self.jobs_ahead = (self.jobs_ahead + 1) % 4;
         self.jobs_ahead == 0
@@ -186,7 +192,7 @@ impl WorkQueue {
         }
     }
 
-    /// Begins the jobs of logs that have work, and returns those that share a sync.
+    /// Begins the jobs of the logs that have work, and returns the jobs that share an fsync.
     fn shared_work(&mut self, begin: &mut Begin<'_>) -> Option<GroupWork> {
         let mut jobs = Vec::new();
         while jobs.len() < MAX_SHARED_JOBS
