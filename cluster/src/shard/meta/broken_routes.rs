@@ -1,13 +1,14 @@
-//! Finds two servers that both run, and have no route to each other.
+//! Detects pairs of running servers that have no route to each other.
 //!
-//! Neither can tell that from the other's death. So the status of each says whom it misses, and a
-//! third server that hears both says that they are cut off. Work then goes to servers that every
-//! client reaches.
+//! Neither server can distinguish a broken route from a crash of the other server. Each server's
+//! status therefore lists the servers that it *misses*, meaning that it cannot reach them. A third
+//! server that hears from both reports that they are *cut off*. Work then goes to servers that
+//! every client can reach.
 //!
-//! A server without JetStream sends no status, but has clients too. The third server asks it for its
-//! statistics, which prove that it runs.
+//! A server without JetStream sends no status, but has clients too. The third server asks such a
+//! server for its statistics, which prove that the server is running.
 //!
-//! Invariant: a server that is merely down impairs no other.
+//! Invariant: a server that is merely down does not make any other server count as impaired.
 
 use super::membership::is_missing;
 use crate::meta::nodes::{Node, peer_id};
@@ -18,18 +19,21 @@ use crate::shard::ClusterContext;
 use jetstream::shard::Route;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long a server must be out of reach before it is missed: routes do not all come up at once.
+/// How long a server must be unreachable before it is reported as missing, because routes do not
+/// all connect at the same time.
 const MISSED_AFTER: Time = Time::from_millis(1_500);
-/// For how long after its last statistics a server without JetStream is missed, unless others reach
-/// it. Nothing says that such a server has gone for good.
+/// How long after its last statistics a server without JetStream is reported as missing, unless
+/// other servers can reach it. The limit is needed because nothing announces that such a server has
+/// left permanently.
 const MISSED_FOR: Time = Time::from_secs(300);
 
 /// Finds pairs of running servers that have no route to each other.
 #[derive(Default)]
 pub(super) struct BrokenRoutes {
-    /// Since when each server has been out of reach.
+    /// The time since which each server has been unreachable.
     unreached_since: BTreeMap<PeerId, Time>,
-    /// Since when another server has been missing each server without JetStream.
+    /// For each server without JetStream, the time since which another server has reported it as
+    /// missing.
     doubted_since: BTreeMap<PeerId, Time>,
 }
 
@@ -43,7 +47,7 @@ impl BrokenRoutes {
         let members = cx.meta_members().iter().copied().filter(|peer| is_missing(*peer, cx));
         let members = members.filter(|peer| !cx.nodes.get(*peer).is_some_and(lacks_jetstream));
         let mut unreached: BTreeSet<PeerId> = members.chain(missed_without_jetstream(cx)).collect();
-        // The route to a server that has restarted comes before that server's statistics.
+        // The route to a restarted server connects before that server's statistics arrive.
         for route in routes.iter().filter(|route| route.is_responsive) {
             unreached.remove(&peer_id(&route.server_name));
         }
@@ -53,8 +57,9 @@ impl BrokenRoutes {
         lasting.map(|(peer, _)| *peer).collect()
     }
 
-    /// Returns [`Status::cut_off`](crate::meta::status::Status::cut_off). Only what other members
-    /// of the meta group say counts: of each other, and of their clusters' servers without JetStream.
+    /// Returns [`Status::cut_off`](crate::meta::status::Status::cut_off). Only reports from other
+    /// members of the meta group count: reports about each other, and about the servers without
+    /// JetStream in their own clusters.
     pub(super) fn cut_off(&mut self, cx: &mut ClusterContext<'_>) -> BTreeSet<PeerId> {
         let members = cx.shards.meta_members(cx.meta, cx.groups);
         let is_other_member = |peer: PeerId| peer != cx.own && members.contains(&peer);
@@ -89,7 +94,8 @@ impl BrokenRoutes {
     }
 }
 
-/// Makes `since` say from when on each of the `peers` has been among them without a break.
+/// Updates `since` so that it holds, for each of the `peers`, the time since which the peer has
+/// been in the set continuously.
 fn keep_first_times(since: &mut BTreeMap<PeerId, Time>, peers: &BTreeSet<PeerId>, now: Time) {
     since.retain(|peer, _| peers.contains(peer));
     for peer in peers {
@@ -97,13 +103,13 @@ fn keep_first_times(since: &mut BTreeMap<PeerId, Time>, peers: &BTreeSet<PeerId>
     }
 }
 
-/// Whether a server's statistics say that it has no JetStream. It may still be a member of the meta
-/// group.
+/// Returns whether a server's statistics say that it has no JetStream. The server may still be a
+/// member of the meta group.
 fn lacks_jetstream(node: &Node) -> bool {
     node.reports > 0 && !node.jetstream
 }
 
-/// The servers of this cluster that have no JetStream, and to which the route has closed.
+/// Returns the servers of this cluster that have no JetStream and whose route has closed.
 fn missed_without_jetstream(cx: &ClusterContext<'_>) -> Vec<PeerId> {
     let missed = cx.nodes.iter().filter(|(_, node)| {
         lacks_jetstream(node)

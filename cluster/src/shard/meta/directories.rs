@@ -1,17 +1,20 @@
-//! Notices a server that returns to a store directory after it has run on another one, as when a
-//! volume is mounted late. Its logs look sound, but lack what it has confirmed in between.
+//! Detects a server that returns to an old store directory after it has run on another directory,
+//! for example because a volume was mounted late. The old logs look intact, but lack the entries
+//! that the server confirmed in between.
 //!
-//! Only its peers can know that. So each directory has an id, which they remember, and a server
-//! that starts asks them about its own. Nothing waits for a reply, since those who know may be
-//! down (docs/internals/decisions.md).
+//! Only the server's peers can detect this. Each directory therefore has an id, which the peers
+//! remember, and a starting server asks the peers about its own directory. Startup does not wait
+//! for a reply, because the peers that know may be down (docs/internals/decisions.md).
 //!
-//! The same notices give the meta group its [`ClusterId`], which its log cannot hold while Go servers
-//! must read that. Followers take the id of their leader. A leader without one waits until every
-//! member has told it, in its term, which id it has, and makes a new one only if none has any. So a
-//! group never has two, and makes none while a member is down or a Go server.
+//! The same notices give the meta group its [`ClusterId`]. The id cannot be stored in the log,
+//! because Go servers must be able to read the log. Followers take the id of their leader. A leader
+//! without an id waits until every member has reported its id in the leader's term, and generates a
+//! new id only if no member has any. A group therefore never has two ids, and generates no id while
+//! a member is down or is a Go server.
 //!
-//! Invariant: a server is refused only while it starts, and replaces a directory only after that. A
-//! second server of its name has given up by then.
+//! Invariant: a server is refused only during its startup, and its directory replaces an earlier
+//! directory only after startup. By then, a second server with the same name has disabled its
+//! JetStream.
 
 use super::foreign_cluster::ClusterId;
 use crate::meta::nodes::peer_id;
@@ -24,24 +27,28 @@ use std::collections::BTreeMap;
 
 /// The subject of a [`Notice`]. Go servers do not subscribe.
 pub(crate) const SUBJECT: &str = "$JSC.DIRECTORY";
-/// How long a server goes on asking once it has a meta leader.
+/// How long a server keeps asking about its directory after it has a meta leader.
 const ASK_FOR: Time = Time::from_secs(1);
-/// One announcement answers all questions of this time.
+/// The delay before an announcement. A single announcement answers all queries received during the
+/// delay.
 const ANNOUNCE_AFTER: Time = Time::from_secs(1);
 /// How often a server announces itself while its leader has no cluster id.
 const REPEAT_AFTER: Time = Time::from_secs(10);
-/// The directories that are remembered of each server. One without a volume has a new one at every
-/// start.
+/// The maximum number of directories remembered for each server. A server without a volume has a
+/// new directory at every startup.
 const MAX_REMEMBERED: usize = 16;
 
-/// When a directory was first used, in nanoseconds. Ids are never ordered, so clocks may be wrong.
+/// Identifies a directory by the time of its first use, in nanoseconds. Ids are never ordered, so a
+/// wrong clock does no harm.
 type DirectoryId = i64;
 
-/// What a directory records of itself and of the others.
+/// The ids that a store directory records: its own id, and the ids of the other servers'
+/// directories.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Directories {
     own: Option<DirectoryId>,
-    /// By server name. The last one is in use, and has replaced the others.
+    /// The directory ids of the other servers, by server name. The last id is in use, and has
+    /// replaced the earlier ids.
     others: BTreeMap<String, Vec<DirectoryId>>,
 }
 
@@ -61,7 +68,7 @@ enum Notice {
     Replaced(String, DirectoryId),
 }
 
-/// This server's part in the exchange.
+/// This server's state in the exchange of directory notices.
 #[derive(Default)]
 pub(super) struct DirectoryCheck {
     known: Directories,
@@ -80,12 +87,13 @@ impl DirectoryCheck {
         DirectoryCheck { known, announce_at: Some(Time::ZERO), ..DirectoryCheck::default() }
     }
 
-    /// What the directory has to record.
+    /// Returns the ids that the store directory must record.
     pub(super) fn known(&self) -> &Directories {
         &self.known
     }
 
-    /// Asks the other servers while this one starts, and later announces its directory if due.
+    /// During startup, asks the other servers about this server's directory. Afterwards, announces
+    /// the directory when an announcement is due.
     pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(own) = self.known.own.filter(|_| !cx.shards.is_disabled()) else { return };
         if self.asks_until.is_none() && cx.meta.leader().is_some() {
@@ -113,7 +121,8 @@ impl DirectoryCheck {
         }
     }
 
-    /// The id for a leader that has none, once all members have reported and do not differ.
+    /// Returns the cluster id for a leader that has no id. Returns `None` until all members have
+    /// reported, or if they report different ids.
     fn agreed_id(&self, cx: &ClusterContext<'_>) -> Option<ClusterId> {
         let term = cx.meta.term()?;
         let members = cx.groups.raft(cx.meta.id())?.members();
@@ -133,7 +142,8 @@ impl DirectoryCheck {
         }
     }
 
-    /// Handles a message on [`SUBJECT`]. Returns whether this server has to give up.
+    /// Handles a message on [`SUBJECT`]. Returns `true` if this server's directory is an old copy,
+    /// in which case the server must disable JetStream.
     pub(super) fn received(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) -> bool {
         let Ok(notice) = serde_json::from_slice::<Notice>(payload) else { return false };
         if let Notice::Starts(name, _, report) | Notice::Runs(name, _, report) = &notice {
@@ -177,7 +187,8 @@ impl DirectoryCheck {
     }
 }
 
-/// The cluster id of the leader, once this server's log has proved to be of the leader's group.
+/// Returns the leader's cluster id after this server's log has proved to belong to the leader's
+/// group.
 fn id_of_leader(cx: &ClusterContext<'_>) -> Option<ClusterId> {
     let raft = cx.groups.raft(cx.meta.id())?;
     let (leader, inbox) = raft.leader_inbox()?;

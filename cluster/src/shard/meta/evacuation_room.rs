@@ -1,7 +1,8 @@
-//! What an evacuation needs to know to choose a server with room: how large the next stream is, and
-//! what servers have received since their last statistics.
+//! Collects the facts that an evacuation needs to choose a server with enough free space: the size
+//! of the next stream, and the bytes that servers have received since their last statistics.
 //!
-//! Assignments do not say how large a stream is, so the meta leader asks when its turn has come.
+//! Assignments do not record the size of a stream, so the meta leader asks for the size when the
+//! stream is next to move.
 //!
 //! Invariant: each evacuated server has one inquiry at a time, which ends after [`TIMEOUT`].
 
@@ -13,21 +14,22 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
 
-/// What follows the inbox in the subject of a reply.
+/// The token that follows the inbox prefix in the subject of a reply.
 pub(crate) const REPLY_TOKEN: &str = "size";
 /// How long a stream has to report its size.
 const TIMEOUT: Time = Time::from_secs(2);
 /// A stream that still waits for its destination after this long is asked again.
 const VALID_FOR: Time = Time::from_secs(10);
 
-/// See the module.
+/// The stream sizes and recent arrivals from which evacuations judge the free space of servers.
 #[derive(Default)]
 pub(crate) struct EvacuationRoom {
     /// The inquiries, by evacuated server.
     inquiries: BTreeMap<PeerId, Inquiry>,
     /// The number of inquiries so far.
     sent: u64,
-    /// The bytes that went to a server, and when it was last seen busy with a move.
+    /// By server: the bytes that were moved to the server, and when the server was last seen busy
+    /// with a move.
     arrivals: BTreeMap<PeerId, (u64, Time)>,
 }
 
@@ -38,15 +40,15 @@ struct Inquiry {
     bytes: Option<u64>,
 }
 
-/// The bytes that a stream holds, if this is the info of its leader.
+/// Returns the size in bytes from a stream's info, or `None` if the info names no leader.
 pub(crate) fn size_in(info: &[u8]) -> Option<u64> {
     let info: Value = serde_json::from_slice(info).ok()?;
     info.pointer("/cluster/leader").and(info.pointer("/state/bytes"))?.as_u64()
 }
 
 impl EvacuationRoom {
-    /// Forgets old sizes, and the arrivals that statistics show. Streams are joining or leaving the
-    /// `busy` servers.
+    /// Forgets old sizes, and the arrivals that the servers' statistics now include. `busy` lists
+    /// the servers that streams are joining or leaving.
     pub(super) fn expire(&mut self, busy: &BTreeSet<PeerId>, cx: &ClusterContext<'_>) {
         self.inquiries.retain(|_, it| cx.time < it.asked_at + VALID_FOR);
         self.arrivals.retain(|peer, (_, busy_at)| {
@@ -57,8 +59,8 @@ impl EvacuationRoom {
         });
     }
 
-    /// The size of the stream that leaves `from` next; `None` if no leader has reported it in time.
-    /// The reply comes under `inbox`.
+    /// Polls for the size of the stream that leaves `from` next. The result is `None` if no leader
+    /// has reported the size in time. The reply subject starts with `inbox`.
     pub(super) fn poll_size(
         &mut self,
         stream: &StreamAssignment,
@@ -86,12 +88,13 @@ impl EvacuationRoom {
         }
     }
 
-    /// The most bytes that evacuations have brought to a server and that its statistics lack.
+    /// Returns an upper bound on the bytes that evacuations have moved to a server and that the
+    /// server's statistics do not include yet.
     pub(super) fn unreported(&self, peer: PeerId) -> u64 {
         self.arrivals.get(&peer).map_or(0, |(bytes, _)| *bytes)
     }
 
-    /// Records that a stream of that size begins to move to a server.
+    /// Records that a stream of size `bytes` has begun to move to a server.
     pub(super) fn record_arrival(&mut self, peer: PeerId, bytes: u64, now: Time) {
         let sum = self.unreported(peer).saturating_add(bytes);
         self.arrivals.insert(peer, (sum, now));

@@ -1,25 +1,26 @@
-//! Keeps the meta group apart from that of another cluster, which a link or a wrong volume has
-//! brought within reach.
+//! Keeps the meta group separate from the meta group of another cluster that has become reachable
+//! through a link or a wrong volume.
 //!
-//! All meta groups have one name, and RAFT's messages do not say which cluster they belong to. A
-//! member that followed the other leader would take its assignments, and give up its own streams.
-//! So each request carries the [`ClusterId`] in its reply subject, and one with another id is
-//! ignored. [`super::directories`] tells how a group gets its id, and [`super::merge`] when one
-//! group gives way to the other.
+//! All meta groups have the same name, and RAFT messages do not say which cluster they belong to. A
+//! member that followed the other cluster's leader would take that leader's assignments and give up
+//! its own streams. Each request therefore carries the [`ClusterId`] in its reply subject, and a
+//! request with a different id is ignored. [`super::directories`] explains how a group gets its id,
+//! and [`super::merge`] explains when one group dissolves to join the other.
 //!
-//! Where either side has no id, as with Go servers, a member ignores leaders and candidates that
-//! are not in its group while its own leader lives. It cannot ignore them for good: it may have
-//! missed the entry that added them. Members that have started empty, and founded a new group, have
-//! no id for a moment. Their leader is known by its term or by its short log.
+//! If either side has no id, as with Go servers, a member ignores leaders and candidates from
+//! outside its group as long as its own leader is alive. The member cannot ignore them permanently,
+//! because it may have missed the entry that added them. Members that started empty and founded a
+//! new group briefly have no id. Their leader is recognized by its term or by its short log.
 //!
-//! Leafnodes that have a meta group of their own, and then extend their hub's domain one by one,
-//! keep that group for as long as it has a leader. Then all give it up together. One that did so
-//! earlier would fetch the old log again, and one that never did would splice two unrelated logs.
-//! They never do while they have streams that the hub cannot take over. A server that knows this in
-//! time keeps JetStream off the connection, since a hub of Go servers would follow its leader.
+//! Leafnodes that have their own meta group, and then extend their hub's domain one by one, keep
+//! their group as long as it has a leader. Then they all give up the group together. A leafnode
+//! that gave up earlier would fetch the old log again, and a leafnode that never gave up would
+//! splice two unrelated logs. Leafnodes never give up their group while they have streams that the
+//! hub cannot take over. A server that knows about such streams in time keeps JetStream traffic off
+//! the connection, because a hub of Go servers would follow the leafnodes' leader.
 //!
-//! Invariant: unless their ids differ or they are of its hub, a follower ignores foreign peers for
-//! no longer than the timeout without a sign of its own leader.
+//! Invariant: a follower that has no sign of its own leader ignores foreign peers for no longer
+//! than the timeout, unless the peers have a different id or belong to the follower's hub.
 
 use super::merge::Merge;
 use crate::meta::Assignments;
@@ -34,22 +35,23 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use xxhash_rust::xxh64::xxh64;
 
-/// For how many heartbeats a foreign peer is ignored without a sign of the group's own leader. That
-/// is less than an election timeout, so a member that is merely behind disturbs nobody.
+/// For how many heartbeats a foreign peer is ignored while there is no sign of the group's own
+/// leader. This is less than an election timeout, so a member that is merely behind does not
+/// disrupt its group.
 const TIMEOUT: u32 = 3;
-/// After this many ignored entries or heartbeats the log tells of the other cluster, and again
-/// after ten times as many.
+/// The number of ignored entries or heartbeats after which the other cluster is reported in the
+/// server log. The report repeats after ten times as many.
 const REPORT_AFTER: u32 = 10;
 /// The header of a relayed API request that only one meta group may serve.
 const ID_HEADER: &str = "Nats-Cluster-Id";
 
-/// The identity of a meta group. Its low 16 bits are a checksum, so that a damaged file does not
-/// turn a member into a stranger.
+/// The identity of a meta group. The low 16 bits are a checksum, so that a corrupt file does not
+/// make a member look foreign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ClusterId(u64);
 
 impl ClusterId {
-    /// A new id, which is as random as that of the server.
+    /// Generates a new id, which is as random as the server's id.
     pub(super) fn generate(cx: &ClusterContext<'_>) -> ClusterId {
         let seed = cx.now.nanos().cast_unsigned();
         ClusterId::with_checksum(xxh64(cx.settings.server_id.as_bytes(), seed))
@@ -69,13 +71,14 @@ impl ClusterId {
         u64::from_str_radix(digits, 16).ok().map(ClusterId)
     }
 
-    /// Splits a subject whose last token is an id into the rest and that id.
+    /// Splits a subject into its leading tokens and the id in its last token. Returns `None` if the
+    /// last token is not an id.
     pub(crate) fn split_off(subject: &[u8]) -> Option<(&[u8], ClusterId)> {
         let dot = subject.iter().rposition(|byte| *byte == b'.')?;
         Some((subject.get(..dot)?, ClusterId::parse(subject.get(dot + 1..)?)?))
     }
 
-    /// Whether this server has an id, and it is another one.
+    /// Returns whether this server has a cluster id and that id differs from `self`.
     pub(super) fn is_foreign(self, cx: &ClusterContext<'_>) -> bool {
         cx.groups.cluster_id().is_some_and(|own| own != self)
     }
@@ -87,7 +90,8 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Reserves a relayed API request for this meta group, if another one may receive it too.
+/// Marks a relayed API request for this meta group only, if another meta group may also receive the
+/// request.
 pub(crate) fn address_request(request: &mut Incoming, cx: &ClusterContext<'_>) {
     if let Some(id) = cx.groups.cluster_id().filter(|_| cx.meta.has_met_foreign_group()) {
         let mut header = request.header.to_vec();
@@ -96,35 +100,36 @@ pub(crate) fn address_request(request: &mut Incoming, cx: &ClusterContext<'_>) {
     }
 }
 
-/// Whether an API request is reserved for another meta group.
+/// Returns whether an API request is marked for another meta group.
 pub(crate) fn is_foreign_request(request: &Incoming, cx: &ClusterContext<'_>) -> bool {
     let id = headers::value(&request.header, ID_HEADER).and_then(ClusterId::parse);
     id.is_some_and(|id| id.is_foreign(cx))
 }
 
-/// What this server has heard from outside its meta group.
+/// Tracks the messages that this server has received from outside its meta group.
 #[derive(Default)]
 pub(crate) struct ForeignPeers {
-    /// When the first foreign peer spoke after the last sign of the group's own leader.
+    /// When the first foreign message arrived after the last sign of the group's own leader.
     since: Option<Time>,
     /// The last term whose leader has sent the group's id.
     term_with_id: Term,
     ignored: u32,
-    /// What the log has said of a foreign leader, and until when that holds.
+    /// The text that was logged about a foreign leader, and the time until which the text applies.
     report: Option<(String, Time)>,
     pub(super) merge: Merge,
 }
 
-/// The leader or candidate behind a message.
+/// The leader or candidate that sent a message.
 struct Claimant {
     peer: PeerId,
     leads: bool,
     term: Term,
-    /// Where its log ended before this message.
+    /// The last index of the sender's log before this message.
     last: Index,
 }
 
-/// Returns who claims to lead, or wants to. Inquiries and empty candidates do no harm.
+/// Returns the sender of a message if the sender claims to lead or asks for votes. Returns `None`
+/// for inquiries and for candidates with an empty log, which are harmless.
 fn claimant(message: &Incoming) -> Option<Claimant> {
     if message.subject.starts_with(b"$NRG.AE.") {
         let record = Record::decode(message.payload.clone()).ok()?;
@@ -152,7 +157,8 @@ pub(super) fn is_local_group(cx: &ClusterContext<'_>) -> bool {
         && !known.contains(&false)
 }
 
-/// Whether the meta group reaches over no leafnode connection; `None` while that is unknown.
+/// Returns whether no member of the meta group is behind a leafnode connection, or `None` while
+/// that is unknown.
 pub(super) fn has_only_local_members(cx: &ClusterContext<'_>) -> Option<bool> {
     let mut verdict = is_local_group(cx).then_some(true);
     for peer in cx.meta_members() {
@@ -165,14 +171,16 @@ pub(super) fn has_only_local_members(cx: &ClusterContext<'_>) -> Option<bool> {
     verdict
 }
 
-/// Whether another meta group could take over all streams: each has one replica, in files.
+/// Returns whether another meta group could take over all streams, which requires every stream to
+/// have a single replica with file storage.
 pub(super) fn are_adoptable(assignments: &Assignments) -> bool {
     assignments.all().map(|stream| &stream.assignment).all(|it| {
         it.replicas() <= 1 && !it.group.is_replicated() && it.group.storage == StorageType::File
     })
 }
 
-/// Whether routes or gateways lead to a server, so that it is no hub; `None` if that is unknown.
+/// Returns whether a server is reached by routes or gateways, and is therefore not a hub. Returns
+/// `None` if the server's cluster is unknown.
 pub(super) fn is_local_peer(peer: PeerId, cx: &ClusterContext<'_>) -> Option<bool> {
     let name = cluster_of(peer, cx)?;
     Some(name == cx.settings.cluster || cx.out.nearest_clusters().iter().any(|it| it == name))
@@ -187,12 +195,13 @@ fn cluster_of<'a>(peer: PeerId, cx: &'a ClusterContext<'_>) -> Option<&'a str> {
 pub(crate) enum Verdict {
     Take,
     Ignore,
-    /// Give up the meta group for that of the hub, whose leader has sent the message.
+    /// Give up this meta group and join the hub's meta group, whose leader has sent the message.
     JoinHub,
 }
 
 impl ForeignPeers {
-    /// Judges a message for a group. `extends_hub`: this server is to be in its hub's meta group.
+    /// Decides what to do with a message for a group. `extends_hub` means that this server is meant
+    /// to be in its hub's meta group.
     pub(crate) fn judge(
         &mut self,
         id: GroupId,
@@ -225,7 +234,8 @@ impl ForeignPeers {
             if !leads {
                 return Verdict::Take;
             }
-            // This group's leader keeps its id for the whole term, and has all that is committed.
+            // The real leader of this group keeps its id for the whole term, and has all committed
+            // entries.
             let (commit, _) = raft.progress();
             let is_outdated = term <= self.term_with_id || last < commit;
             match (cx.groups.cluster_id(), claimed) {
@@ -239,7 +249,7 @@ impl ForeignPeers {
         let is_new =
             raft.last().index == Index(0) || members.peers.len() < members.cluster_size as usize;
         if !is_foreign && is_new {
-            // A server that has never been in a whole group follows whoever leads.
+            // A server that has never been in a complete group follows any leader.
             return Verdict::Take;
         }
 
@@ -269,7 +279,7 @@ impl ForeignPeers {
         Verdict::Ignore
     }
 
-    /// Counts an ignored message of a leader, and reports one that persists.
+    /// Counts an ignored message from a foreign leader, and logs an error if such messages persist.
     fn record_leader(&mut self, leader: PeerId, extends_hub: bool, cx: &mut ClusterContext<'_>) {
         let until = cx.time + cx.settings.raft.heartbeat * TIMEOUT;
         if let Some((_, end)) = &mut self.report {
@@ -298,7 +308,8 @@ impl ForeignPeers {
         self.report = Some((text, until));
     }
 
-    /// Returns the problem, while the leader of another meta group is heard.
+    /// Returns the `ForeignCluster` problem while this server hears from the leader of another meta
+    /// group.
     pub(crate) fn finding(&self, now: Time) -> Option<Finding> {
         let (text, _) = self.report.as_ref().filter(|(_, until)| now < *until)?;
         Some(Finding::new(Kind::ForeignCluster, format!("{text}.")))

@@ -1,9 +1,10 @@
-//! Whose store directory this is (docs/cluster.md). The server's name decides which streams are
-//! assigned to it, the system account where its logs are, and the key what it can read.
+//! Checks that the store directory belongs to this server (docs/cluster.md). The server's name
+//! determines which streams are assigned to the server, the system account determines where the
+//! logs are, and the encryption key determines what the server can read.
 //!
-//! Invariant: a start is refused only if the directory shows that it would lose data, or cannot be
-//! read to rule that out, and before any log or stream is opened. A directory without a record
-//! belongs to whoever starts on it.
+//! Invariant: startup is refused only if the directory shows that starting would lose data, or
+//! cannot be read to rule out a loss. The refusal comes before any log or stream is opened. A
+//! directory without a record belongs to any server that starts on it.
 
 use super::NAME;
 use super::directories::Directories;
@@ -19,24 +20,24 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 const NAMES_FILE: &str = "members.json";
-/// Beside the logs of a former system account: the name of the one that has taken its place. The
-/// logs stay where they are, because a link may make them those of the new account too.
+/// A file next to the logs of a former system account, with the name of the account that replaced
+/// it. The logs are not moved, because a symbolic link may make them the new account's logs too.
 const SUPERSEDED_FILE: &str = "superseded";
 
-/// The servers of the last run that had a meta leader.
+/// The record of the servers in the last run that had a meta leader.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Names {
-    /// This server; empty if that is unknown.
+    /// The name of this server; empty if unknown.
     own: String,
-    /// The members of the meta group, so that the log can name those that are missing.
+    /// The members of the meta group, so that log messages can name missing members.
     pub members: Vec<String>,
-    /// The members that have run at the same time as this server, and so have other directories.
-    /// A former name of this server is not among them.
+    /// The members that have run at the same time as this server, and therefore have other
+    /// directories. A former name of this server is never in this list.
     others: Vec<String>,
     #[serde(default)]
     pub directories: Directories,
     pub cluster_id: Option<ClusterId>,
-    /// The meta group is known not to be that of a hub.
+    /// Whether the meta group is known not to be a hub's meta group.
     #[serde(default)]
     pub has_own_group: bool,
 }
@@ -46,7 +47,7 @@ impl Names {
         cx.logs_dir().join(NAMES_FILE)
     }
 
-    /// Reads the record. A damaged one is logged, and keeps no server from starting.
+    /// Reads the record. A corrupt record is logged and ignored, and does not prevent startup.
     pub(super) fn load(cx: &mut ClusterContext<'_>) -> Result<Names, String> {
         let path = Names::path(cx);
         let content = cx.engine.disk().read_if_exists(&path);
@@ -66,7 +67,7 @@ impl Names {
         }
     }
 
-    /// The record that follows this one.
+    /// Returns a new record for the current state of the meta group.
     pub(super) fn updated(&self, directories: Directories, cx: &ClusterContext<'_>) -> Names {
         let mut next = Names {
             own: cx.settings.server_name.clone(),
@@ -83,16 +84,17 @@ impl Names {
         next
     }
 
-    /// Whether the open meta log is the one that this record was written for. It may have been
-    /// deleted since, or a Go server, which leaves the record alone, may have joined another group.
+    /// Returns whether this record was written for the open meta log. The log may have been deleted
+    /// since, or a Go server, which does not update the record, may have joined another group with
+    /// this directory.
     pub(super) fn describes_meta_log(&self, cx: &ClusterContext<'_>) -> bool {
         let recorded: Vec<PeerId> = self.members.iter().map(|name| peer_id(name)).collect();
         cx.groups.raft(cx.meta.id()).is_some_and(|raft| raft.last().index > Index(0))
             && cx.meta_members().iter().all(|peer| recorded.contains(peer))
     }
 
-    /// Refuses a start under another name that would lose data. Replicas count too: a rolling
-    /// restart renames their peers next.
+    /// Refuses to start under a different server name if that would lose data. Losing a replica
+    /// counts as losing data, because a rolling restart renames the replica's peers next.
     pub(super) fn check_server_name(&self, cx: &ClusterContext<'_>) -> Result<(), String> {
         let (old, new) = (&self.own, &cx.settings.server_name);
         // Without meta state, the streams are offered to the cluster under the new name.
@@ -126,7 +128,8 @@ impl Names {
 pub(crate) struct FormerSystemAccounts(Vec<String>);
 
 impl FormerSystemAccounts {
-    /// Searches the store. An account that cannot be read is left to a later start.
+    /// Searches the store for former system accounts. An unreadable account is left for a later
+    /// startup.
     pub(super) fn find(cx: &mut ClusterContext<'_>) -> FormerSystemAccounts {
         let files = cx.engine.files();
         let is_former = |account: &String| {
@@ -149,22 +152,23 @@ impl FormerSystemAccounts {
         self.0.is_empty()
     }
 
-    /// Marks their logs as superseded. Call it once the meta group has a leader: until then the
-    /// change of the account can be taken back.
+    /// Marks the logs of the former accounts as superseded. Call this only after the meta group has
+    /// a leader, because until then the change of the system account can be reverted.
     pub(super) fn supersede(&mut self, cx: &mut ClusterContext<'_>) {
         for account in std::mem::take(&mut self.0) {
             let path = cx.engine.files().account_dir(&account).join(LOGS_DIR).join(SUPERSEDED_FILE);
             let disk = cx.engine.disk().clone();
             let successor = cx.settings.system_account.clone();
             cx.engine_context().spawn_write(move || {
-                // After a failure the next start finds two logs, and takes no stream for an orphan.
+                // If the write fails, the next startup finds two logs and treats no stream as an
+                // orphan.
                 let _ = disk.write_atomic(&path, successor.as_bytes(), Durability::Synced);
             });
         }
     }
 }
 
-/// Refuses a start on logs that lack what was created or changed under a later system account.
+/// Refuses to start on logs that lack the changes made under a later system account.
 fn check_not_superseded(cx: &ClusterContext<'_>) -> Result<(), String> {
     let path = cx.logs_dir().join(SUPERSEDED_FILE);
     let content = cx.engine.disk().read_if_exists(&path);
@@ -184,15 +188,17 @@ fn check_not_superseded(cx: &ClusterContext<'_>) -> Result<(), String> {
     ))
 }
 
-/// Refuses a start with another system account that has outdated logs, or would leave replicas
-/// without theirs. Unreplicated streams need none: the new meta group takes them over.
+/// Refuses to start with a different system account if that account has outdated logs, or if
+/// replicas would be left without their logs. Unreplicated streams need no logs, because the new
+/// meta group takes them over.
 pub(super) fn check_system_account(
     former: &FormerSystemAccounts,
     cx: &ClusterContext<'_>,
 ) -> Result<(), String> {
     check_not_superseded(cx)?;
 
-    // In doubt the server starts. Its replicas then become conflicts, which are never deleted.
+    // When in doubt, the server starts. Its replicas then become conflicts, which are never
+    // deleted.
     let files = cx.engine.files();
     if files.exists(&cx.logs_dir()) == Ok(false)
         && let Ok(Some(any)) = files.account_with_meta_log()
@@ -211,8 +217,9 @@ pub(super) fn check_system_account(
     Ok(())
 }
 
-/// Refuses to create the meta log with a key that opens none of the encrypted streams: the right
-/// key would not open that log. An unreadable key file refuses the start too, unless another opens.
+/// Refuses to create the meta log with a key that opens none of the encrypted streams, because the
+/// correct key could not open that log later. An unreadable key file also prevents startup, unless
+/// the key opens another stream.
 pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), String> {
     let files = cx.engine.files();
     if cx.engine.settings().keys.is_none() || files.exists(&cx.logs_dir().join(NAME)) != Ok(false) {
@@ -238,8 +245,9 @@ pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), String> {
     ))
 }
 
-/// Names a stored stream whose number of replicas `is_wanted`, or cannot be read now. A failed
-/// listing refuses the start: a later one may succeed, and set the streams aside.
+/// Returns the name of a stored stream whose number of replicas satisfies `is_wanted`, or whose
+/// metadata is currently unreadable. A failed directory listing prevents startup, because a later
+/// listing may succeed and set the streams aside.
 fn find_stream(
     is_wanted: fn(i64) -> bool,
     cx: &ClusterContext<'_>,
@@ -252,7 +260,8 @@ fn find_stream(
     Ok(found.map(|StreamKey { account, name }| format!("'{account} > {name}'")))
 }
 
-/// Whether the directory has the log of a stream, which is all that a replica in memory leaves.
+/// Returns whether the directory has a stream's RAFT log, which is the only trace that a replica in
+/// memory leaves on disk.
 fn has_stream_log(cx: &ClusterContext<'_>) -> Result<bool, String> {
     let logs = cx.engine.files().list(&cx.logs_dir()).map_err(unchecked)?;
     Ok(logs.iter().any(|log| log.name.starts_with("S-R")))

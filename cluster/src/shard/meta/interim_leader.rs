@@ -1,11 +1,12 @@
-//! Lets a leafnode that extends its hub lead the meta group while no server of the hub can.
+//! Lets a leafnode that extends its hub's domain lead the meta group while no server of the hub
+//! can.
 //!
-//! Such leafnodes are observers, but they vote. If only they have the newest entries, as when the hub
-//! has lost its disks, they refuse every candidate. One of them then wins an ordinary election, and
-//! hands over when the others have caught up.
+//! Such leafnodes are observers, but they vote. If only the leafnodes have the newest entries, for
+//! example after the hub has lost its disks, they reject every candidate. One leafnode then wins an
+//! ordinary election, and transfers the leadership when the other members have caught up.
 //!
-//! Invariant: a leafnode campaigns only after it has refused a candidate, so never merely because
-//! its hub is out of reach.
+//! Invariant: a leafnode campaigns only after it has rejected a candidate, and never merely because
+//! its hub is unreachable.
 
 use super::foreign_cluster::{is_local_group, is_local_peer};
 use crate::shard::ClusterContext;
@@ -13,7 +14,8 @@ use crate::shard::assets::Assets;
 use crate::shard::assets::leadership::Leadership;
 use jetstream::shard::Level;
 
-/// Makes this server a candidate or an observer again, if it extends a hub and that is due.
+/// On a server that extends a hub's domain, switches from observer to candidate or back when
+/// needed.
 pub(super) fn tick(leadership: &Leadership, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
     if !leadership.is_meta_observer() || leadership.is_lame_duck() || cx.meta.failure().is_some() {
         return;
@@ -22,7 +24,8 @@ pub(super) fn tick(leadership: &Leadership, assets: &mut Assets, cx: &mut Cluste
     let Some(raft) = cx.groups.raft(id) else { return };
 
     if raft.is_observer() {
-        // A group of the leafnodes alone must stay without a leader, so that they join the hub.
+        // A group that consists only of leafnodes must stay without a leader, so that the leafnodes
+        // join the hub.
         if raft.blocks_elections() && !is_local_group(cx) {
             let text = "JetStream campaigns in place of its leafnode hub, whose meta log is behind";
             cx.out.log(Level::Warn, text);

@@ -1,11 +1,11 @@
-//! The meta leader's work that goes through many assignments, done in steps.
+//! Queues the meta leader's work that affects many assignments, so that the work is done in steps.
 //!
-//! A task reads the assignments as they are when its turn comes. A leader that steps down drops the
-//! rest: its successor heals all streams and their consumers, and an operator's request stays
-//! unanswered.
+//! A task reads the assignments when it runs, not when it is queued. A leader that steps down drops
+//! its remaining tasks. The successor then heals all streams and their consumers, but an operator's
+//! request stays unanswered.
 //!
-//! Invariant: the tasks of a turn wait until those of the turn before are applied, so other
-//! requests queue behind one turn's proposals at most.
+//! Invariant: the tasks of a turn wait until the proposals of the previous turn are applied, so
+//! other requests wait behind at most one turn's proposals.
 
 use super::reconcile::Reconciler;
 use crate::raft::types::Index;
@@ -41,7 +41,7 @@ impl LeaderQueue {
         !self.queued.is_empty() && in_flight.front().is_none_or(|first| *first > self.proposed)
     }
 
-    /// Makes further tasks wait until this entry is applied.
+    /// Makes further tasks wait until `entry` is applied.
     pub(super) fn wait_for(&mut self, entry: Index) {
         self.proposed = entry;
     }

@@ -1,13 +1,13 @@
-//! Finishes changes of peers that wait for a group leader of version 2.14.
+//! Finishes peer changes that are stuck because the group's leader runs version 2.14.
 //!
-//! Such a leader ignores a desired state. A Go meta leader of version 2.15 writes one regardless,
-//! and a group can elect an old peer while it has one. So the meta leader asks the old peers of
-//! every group with a desired state whether they lead it, and rewrites the assignment if one does.
-//! It asks for `RAFTZ`, because an old follower whose stream scales to one replica calls itself the
-//! leader in the stream's info.
+//! Such a leader ignores a desired state. A Go meta leader of version 2.15 writes a desired state
+//! regardless, and a group that has a desired state can elect a 2.14 peer. The meta leader
+//! therefore asks the 2.14 peers of every group with a desired state whether they lead the group,
+//! and rewrites the assignment if a peer does. The query uses `RAFTZ`, because a 2.14 follower
+//! whose stream scales to one replica calls itself the leader in the stream's info.
 //!
-//! Invariant: an assignment is rewritten only for a single old peer, or for one that says that it
-//! leads the group.
+//! Invariant: an assignment is rewritten only if a 2.14 server is the group's only peer, or reports
+//! that it leads the group.
 
 use super::reconcile::{Reconciler, propose_consumer_change, remap_with_desired_states};
 use crate::meta::assignment::StreamAssignment;
@@ -25,18 +25,19 @@ use serde::Deserialize;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// How often the meta leader looks for such groups.
+/// How often the meta leader looks for groups that may have a 2.14 leader.
 const INTERVAL: Time = Time::from_secs(2);
-/// The maximum number of groups that it asks about at a time.
+/// The maximum number of groups to query in one round.
 const MAX_REQUESTED: usize = 64;
 /// The token of a reply subject that marks the replies.
 pub(crate) const REPLY_TOKEN: &str = "leader";
 
-/// The meta leader's latest round of questions.
+/// The meta leader's latest round of queries to 2.14 peers.
 #[derive(Default)]
 pub(crate) struct LegacyLeaders {
     due: Time,
-    /// The reply subject of a question ends with the index of its asset.
+    /// The assets queried in this round. The reply subject of a query ends with the asset's index
+    /// in this list.
     requested: Vec<Asset>,
 }
 
@@ -57,7 +58,7 @@ struct RaftzGroup {
 }
 
 impl LegacyLeaders {
-    /// Starts a round of questions, if one is due. The reply subjects begin with `inbox`.
+    /// Starts a round of queries when a round is due. The reply subjects begin with `inbox`.
     pub(crate) fn tick(
         &mut self,
         inbox: &str,
@@ -70,7 +71,8 @@ impl LegacyLeaders {
         self.due = cx.time + INTERVAL;
 
         let mut groups = changing_groups_with_old_peers(cx);
-        // Groups that take long under a new leader must not keep the others from being asked.
+        // Shuffle, so that slow changes under newer leaders do not keep the other groups from being
+        // queried.
         shuffle(&mut groups, cx.random);
         groups.truncate(MAX_REQUESTED);
 
@@ -84,8 +86,8 @@ impl LegacyLeaders {
         self.requested = groups.into_iter().map(|(asset, _)| asset).collect();
     }
 
-    /// Handles an old peer's `RAFTZ`. A reply from an earlier round names another group, and is
-    /// ignored.
+    /// Handles a 2.14 peer's `RAFTZ` reply. A reply from an earlier round names another group, and
+    /// is ignored.
     pub(crate) fn peer_replied(
         &self,
         index: &str,
@@ -153,7 +155,7 @@ fn query_legacy_peers(
     }
 }
 
-/// Proposes an asset's change of peers again, in the form of version 2.14.
+/// Proposes an asset's peer change again, in the form that version 2.14 understands.
 fn rewrite_for_legacy_leader(
     asset: &Asset,
     leader: PeerId,
@@ -166,7 +168,7 @@ fn rewrite_for_legacy_leader(
             return;
         };
         let Some(desired) = &consumer.group.desired else { return };
-        // Its stream goes first.
+        // The consumer's stream must get the desired peers first.
         if !desired.peers.iter().all(|peer| stream.group.has(*peer)) {
             return;
         }
@@ -188,10 +190,10 @@ fn rewrite_for_legacy_leader(
     log_rewrite(asset, leader, cx);
 }
 
-/// Ends the way of a stream to a single replica on its old leader. That server stops replicating
-/// when it gets an assignment with one replica, so no other peer may have its latest messages.
-/// Another such assignment would make it replicate again after a gap: the stream's stays as it is
-/// until the consumers have arrived.
+/// Finishes a stream's change to a single replica by leaving the stream on its 2.14 leader. That
+/// server stops replicating when it gets an assignment with one replica, so it may be the only peer
+/// with the latest messages. A second such assignment would make the server replicate again after a
+/// gap, so the stream's assignment stays unchanged until the consumers have moved to the leader.
 fn leave_stream_to_legacy_leader(
     old: &StreamAssignment,
     leader: PeerId,
@@ -200,7 +202,7 @@ fn leave_stream_to_legacy_leader(
     let mut group = old.group.clone();
     let Some(desired) = &mut group.desired else { return };
     if !desired.peers.contains(&leader) {
-        // It is handing over to the peer that stays.
+        // The leader is transferring its leadership to the peer that stays.
         return;
     }
 
@@ -208,8 +210,8 @@ fn leave_stream_to_legacy_leader(
     desired.scale_down = false;
     let mut ops = remap_with_desired_states(&old.with_group(group.clone()), cx);
     for op in &mut ops {
-        // Both forms at once: without a desired state, a new leader of a consumer would wait for
-        // its stream.
+        // Propose both forms at once, because without a desired state a consumer's new leader would
+        // wait for the stream.
         if let Op::AssignConsumer(consumer) = op {
             let desired = consumer.group.desired.clone();
             cx.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, 1));

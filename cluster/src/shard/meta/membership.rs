@@ -1,7 +1,7 @@
-//! The other servers of the domain, and this server's own membership.
+//! Tracks the other servers of the domain, and this server's own membership.
 //!
-//! Invariant: a server of another domain is never known, and one whose connection has closed is
-//! offline from the next tick on.
+//! Invariant: a server of another domain is never recorded, and a server whose connection has
+//! closed is offline from the next tick on.
 
 use super::directories::DirectoryCheck;
 use super::foreign_cluster::has_only_local_members;
@@ -20,9 +20,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The meta leader marks a member offline that has not answered heartbeats for this long.
+/// The meta leader marks a member as offline after the member has not answered heartbeats for this
+/// long.
 const UNRESPONSIVE: Time = Time::from_secs(4);
-/// How long a server with an empty or damaged log keeps asking a newly seen server for its state.
+/// How long a server with an empty or corrupt log keeps asking a newly seen server for its state.
 const INQUIRE_FOR: Time = Time::from_secs(2);
 /// How often the reason for having no meta leader is logged.
 const LEADERLESS_REPORT: Time = Time::from_secs(10);
@@ -49,12 +50,11 @@ pub(crate) struct Servers {
     status: StatusReporter,
 }
 
-/// A small file that the server can do without. Jobs write it, in any order; the latest content
-/// stays.
+/// A small, non-essential file. Jobs may write the file in any order, and the latest content wins.
 #[derive(Default)]
 struct Hint {
     version: u64,
-    /// Locked only by jobs.
+    /// The version that was last written. Only jobs take this lock.
     written: Arc<Mutex<u64>>,
 }
 
@@ -78,22 +78,23 @@ impl Hint {
     }
 }
 
-/// What the statistics of a server have shown.
+/// An event that a server's statistics reveal.
 pub(crate) enum ServerEvent {
-    /// Another server has this one's name, and has started earlier. With the text for the log.
+    /// Another server has the same name as this server, and started earlier. Carries the text to
+    /// log.
     Namesake(String),
     /// A server of this domain runs JetStream.
     Seen {
         peer: PeerId,
-        /// It is new, or has restarted.
+        /// Whether the server is new or has restarted.
         has_started: bool,
-        /// [`Servers::await_statistics`] was called for it.
+        /// Whether [`Servers::await_statistics`] was called for the server.
         is_newcomer: bool,
     },
 }
 
 impl Servers {
-    /// Reads the names of the members that the last run knew.
+    /// Reads the member names that the previous run recorded.
     pub(super) fn load_names(&mut self, cx: &mut ClusterContext<'_>) -> Result<&Names, String> {
         self.saved_names = Names::load(cx)?;
         self.saved_names.members.iter().for_each(|name| cx.nodes.remember(name));
@@ -101,7 +102,8 @@ impl Servers {
         Ok(&self.saved_names)
     }
 
-    /// Takes over what the last run knew of the meta group, if that is the one in the log.
+    /// Restores what the previous run knew about the meta group, if the record describes the open
+    /// meta log.
     pub(super) fn meta_opened(&mut self, cx: &mut ClusterContext<'_>) {
         let is_known = self.saved_names.describes_meta_log(cx);
         let id = self.saved_names.cluster_id.filter(|id| is_known && id.is_intact());
@@ -109,8 +111,9 @@ impl Servers {
         self.has_own_group = is_known && self.saved_names.has_own_group;
     }
 
-    /// Whether this server would have to give up its meta group to extend a hub. False in doubt,
-    /// and once a connection extends one: it must do so again after a reconnect.
+    /// Returns whether this server would have to give up its meta group to extend a hub's domain.
+    /// Returns `false` when in doubt, and also once a connection has extended a hub's domain,
+    /// because the server must extend the domain again after a reconnect.
     pub(super) fn has_own_group(&self) -> bool {
         self.has_own_group
     }
@@ -119,7 +122,8 @@ impl Servers {
         self.has_own_group = false;
     }
 
-    /// Repeats the questions and announcements of a start, for a meta group that has ignored them.
+    /// Repeats the queries and announcements of startup, for a meta group that ignored them
+    /// earlier.
     pub(super) fn introduce_again(&mut self, cx: &ClusterContext<'_>) {
         self.directories = DirectoryCheck::new(self.directories.known().clone(), cx);
         self.inquire_until = cx.time + INQUIRE_FOR;
@@ -136,11 +140,13 @@ impl Servers {
 
     pub(crate) fn remember_extension(&mut self, extends: bool, cx: &mut ClusterContext<'_>) {
         let path = cx.logs_dir().join(NOT_EXTENDED_FILE);
-        // Without the file the next start waits for its leafnode connection, as the first one did.
+        // Without the file, the next startup waits for the leafnode connection, as the first
+        // startup did.
         self.not_extended_file.set(path, (!extends).then(String::new), cx);
     }
 
-    /// `STATSZ`, `SHUTDOWN` or `LAMEDUCK` of a server.
+    /// Handles a server's `STATSZ`, `SHUTDOWN` or `LAMEDUCK` event. Returns an event if the caller
+    /// must act.
     pub(crate) fn on_event(
         &mut self,
         subject: &str,
@@ -199,7 +205,7 @@ impl Servers {
         }
 
         if has_started {
-            // Its reply should come before its votes.
+            // The server's reply about our directory should arrive before its votes.
             self.directories.tick(cx);
             self.inquire_until = time + INQUIRE_FOR;
             cx.with_raft(cx.meta.id(), |raft, time, effects| {
@@ -210,7 +216,8 @@ impl Servers {
         Some(ServerEvent::Seen { peer, has_started, is_newcomer: self.newcomers.remove(&peer) })
     }
 
-    /// `is_full`: the disk reserve is released.
+    /// Runs the periodic checks of links, status and directories. `is_full` means that the disk is
+    /// full and the disk reserve has been released.
     pub(crate) fn tick(&mut self, is_observer: bool, is_full: bool, cx: &mut ClusterContext<'_>) {
         if cx.time < self.inquire_until {
             cx.with_raft(cx.meta.id(), |raft, time, effects| raft.on_peer_connected(time, effects));
@@ -249,14 +256,16 @@ impl Servers {
         if cx.meta.leader().is_some() && names != self.saved_names {
             let path = Names::path(cx);
             let content = json!(names).to_string();
-            // Without the file, the next start shows peer ids and takes any server name.
+            // Without the file, the next startup shows peer ids instead of names, and accepts any
+            // server name.
             self.names_file.set(path, Some(content), cx);
             self.saved_names = names;
         }
     }
 }
 
-/// Why the servers with these names are [refused](Node::is_refused), and what an operator can do.
+/// Returns a text that explains why the servers with these names are [refused](Node::is_refused),
+/// and what an operator can do.
 fn refusal(names: &str) -> String {
     format!(
         "refuses {names}: release 0.1 or 0.2 cannot share a cluster with this server. Stop all \
@@ -264,8 +273,8 @@ fn refusal(names: &str) -> String {
     )
 }
 
-/// A server is offline when the link to it is closed or suspect, or when it does not answer the
-/// meta leader.
+/// Updates which servers are online. A server is offline when the link to it is closed or suspect,
+/// or when it does not answer the meta leader.
 fn check_presence(routes: &[Route], cx: &mut ClusterContext<'_>) {
     let peers: Vec<PeerId> = cx.nodes.iter().map(|(peer, _)| peer).collect();
     peers.into_iter().for_each(|peer| check_link(peer, routes, cx));
@@ -277,18 +286,21 @@ fn check_presence(routes: &[Route], cx: &mut ClusterContext<'_>) {
     });
 }
 
-/// Records whether another server is reachable, and tells the groups when that ends.
+/// Records whether another server is reachable, and notifies the groups when the server becomes
+/// unreachable.
 fn check_link(peer: PeerId, routes: &[Route], cx: &mut ClusterContext<'_>) {
     if peer != cx.own && cx.nodes.set_link(peer, find_link(peer, routes, cx), cx.time) {
         report_loss(peer, cx);
     }
 }
 
-/// The kind of responsive link that leads to a server's process.
+/// Returns the kind of responsive link that leads to a server's process, or `None` if there is no
+/// such link.
 ///
-/// A gateway or leafnode connection does not list the servers behind it. But for as long as it
-/// leads to a process, it announces that process's own address, which has the random server id.
-/// Only that exact subject counts, so no wildcard subscriber is taken for a server.
+/// A gateway or leafnode connection does not list the servers behind it. However, as long as the
+/// connection leads to a process, it announces interest in that process's own subject, which
+/// contains the random server id. Only this exact subject counts, so a wildcard subscriber is never
+/// mistaken for a server.
 fn find_link(peer: PeerId, routes: &[Route], cx: &ClusterContext<'_>) -> Option<Link> {
     let node = cx.nodes.get(peer)?;
     if let Some(route) = routes.iter().find(|route| route.server_id == node.server_id) {
@@ -299,14 +311,15 @@ fn find_link(peer: PeerId, routes: &[Route], cx: &ClusterContext<'_>) -> Option<
     is_announced.then_some(Link::Indirect)
 }
 
-/// Lets the followers of a server campaign at once, on all shards.
+/// Lets the groups that follow a lost server campaign immediately, on all shards.
 fn report_loss(peer: PeerId, cx: &mut ClusterContext<'_>) {
     cx.share_meta_state();
     cx.groups.server_lost(peer, cx.time, cx.out);
     cx.shards.command_all(move |_, cx| cx.groups.server_lost(peer, cx.time, cx.out));
 }
 
-/// Whether a server is down or out of reach. One of ours in lame duck mode is neither.
+/// Returns whether a server is down or unreachable. One of our servers in lame duck mode is not
+/// missing.
 pub(crate) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
     let runs = |node: &Node| node.online || (node.is_reachable && node.is_ours());
     peer != cx.own && !cx.nodes.get(peer).is_some_and(runs)
@@ -318,7 +331,7 @@ fn is_usable(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
         && cx.nodes.get(peer).is_some_and(|node| node.online && node.room.is_some())
 }
 
-/// The number of servers on which the meta leader can place assets.
+/// Returns the number of servers on which the meta leader can place assets.
 pub(crate) fn usable_servers(cx: &ClusterContext<'_>) -> usize {
     cx.meta_members().iter().filter(|peer| is_usable(**peer, cx)).count()
 }
@@ -343,16 +356,16 @@ pub(crate) fn expects_servers(cx: &ClusterContext<'_>) -> bool {
     cx.now.saturating_since(since) < contact_lasts || raft.replicas().iter().any(is_arriving)
 }
 
-/// Has this server broadcast its statistics now, instead of when their timer next expires. The
-/// other servers reply to a new server id with their own statistics.
+/// Makes this server broadcast its statistics now, instead of when the statistics timer next
+/// expires. The other servers reply to a new server id with their own statistics.
 pub(super) fn publish_statistics(cx: &mut ClusterContext<'_>) {
     if let Some(own) = cx.nodes.get(cx.own) {
         cx.out.send_system(&own.statsz_subject(), b"");
     }
 }
 
-/// Two servers with one name have one peer id and would vote twice. The one that started later
-/// gives up.
+/// Returns the reason to disable JetStream if `other` has this server's name and started earlier.
+/// Two servers with the same name have the same peer id and would vote twice.
 fn name_conflict(other: &Node, cx: &ClusterContext<'_>) -> Option<String> {
     let own = cx.nodes.get(cx.own).filter(|own| own.room.is_some())?;
     let is_later = (own.started, &own.server_id) > (other.started, &other.server_id);
@@ -364,8 +377,9 @@ fn name_conflict(other: &Node, cx: &ClusterContext<'_>) -> Option<String> {
     })
 }
 
-/// A new meta group expects a member for each configured route. Once all of these servers are
-/// known, those without JetStream are left out.
+/// Removes servers without JetStream from the expected size of a new meta group. A new group
+/// expects a member for each configured route, and the size is adjusted when all of these servers
+/// are known.
 fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
     let Some(raft) = cx.groups.raft(cx.meta.id()).filter(|raft| raft.last().index == Index(0))
     else {
@@ -389,13 +403,14 @@ fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Whether the last run found that this server does not extend its hub's domain.
+/// Returns whether the previous run found that this server does not extend its hub's domain.
 pub(super) fn was_not_extended(cx: &ClusterContext<'_>) -> bool {
-    // Without the hint, it waits until the hub tells it.
+    // Without the file, the server waits until the hub's connection settles the question.
     cx.engine.files().exists(&cx.logs_dir().join(NOT_EXTENDED_FILE)) == Ok(true)
 }
 
-/// Which members of the meta group are missing, and what an operator can do about it.
+/// Returns a text that says which members of the meta group are missing, and what an operator can
+/// do.
 pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: bool) -> String {
     let Some(raft) = raft else {
         return "its log is not open".to_owned();
@@ -414,7 +429,7 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
     let expected = raft.members().cluster_size as usize;
     if members.len() < expected {
         let here = nodes.iter().filter(|(_, node)| node.online && node.jetstream).count();
-        // A server that joins a running cluster meets more than its routes name.
+        // A server that joins a running cluster meets more servers than its routes name.
         let expected = expected.max(here);
         return format!(
             "{here} of {expected} servers here; a new or emptied server waits for all of them"

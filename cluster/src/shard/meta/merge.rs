@@ -1,13 +1,15 @@
-//! Dissolves a meta group without streams when it meets another group, so that its servers join
-//! that one.
+//! Dissolves a meta group without streams when it encounters another meta group, so that its
+//! servers join the other group.
 //!
-//! Empty servers found a group as soon as all have met that their configuration names. They cannot
-//! know of leafnodes, or of other servers that connect a moment later and have the real group. So
-//! servers that hear another [`ClusterId`] report on their own group, and each leader decides for
-//! its group. Its members then start over like empty servers whose routes name the servers of both
-//! groups, which keeps them from founding another.
+//! Empty servers found a group as soon as all servers in their configuration have connected. They
+//! cannot know about leafnodes, or about other servers that connect a moment later and have the
+//! real group. A server that hears another [`ClusterId`] therefore sends a report about its own
+//! group, and each leader decides whether to dissolve its group. The members of a dissolved group
+//! start over like empty servers whose routes name the servers of both groups, which keeps them
+//! from founding yet another group.
 //!
-//! Invariant: no server gives up its meta log here while it knows of a stream.
+//! Invariant: this module never makes a server give up its meta log while the server knows of a
+//! stream.
 
 use super::foreign_cluster::{ClusterId, is_local_peer};
 use crate::meta::nodes::peer_id;
@@ -20,11 +22,11 @@ use serde_json::json;
 
 /// The subject of a [`Notice`]. Go servers do not subscribe.
 pub(crate) const SUBJECT: &str = "$JSC.FOREIGN";
-/// For how many heartbeats a leader waits before it dissolves its group. By then the followers have
-/// the group's id, and have carried out the last deletion.
+/// For how many heartbeats a leader waits before it dissolves its group. By then, the followers
+/// have the group's id and have carried out the last deletion.
 const DISSOLVE_AFTER: u32 = 3;
 
-/// What a server says when it hears of another meta group.
+/// The message that a server sends when it hears from another meta group.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Notice {
@@ -32,7 +34,7 @@ enum Notice {
     Dissolved(Dissolution),
 }
 
-/// A meta group, as one of its servers knows it.
+/// The description of a meta group by one of its servers.
 #[derive(Serialize, Deserialize)]
 struct Report {
     id: ClusterId,
@@ -42,7 +44,7 @@ struct Report {
     has_streams: bool,
 }
 
-/// A leader's decision to end its group.
+/// A leader's decision to dissolve its group.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Dissolution {
     id: ClusterId,
@@ -50,32 +52,33 @@ pub(super) struct Dissolution {
     servers: u32,
 }
 
-/// What a notice means for this server.
+/// The action that a notice requires of this server.
 pub(super) enum Outcome {
-    /// It gives up its meta log.
+    /// This server must give up its meta log.
     Dissolve(Dissolution),
-    /// Its own cluster runs another meta group than the one in this store directory.
+    /// This server's cluster runs a different meta group than the group in this store directory.
     WrongDirectory,
 }
 
-/// This server's part in the exchange.
+/// This server's state in the exchange of notices between meta groups.
 #[derive(Default)]
 pub(super) struct Merge {
     /// When this server may send its next notice.
     next_notice: Time,
-    /// Since when each report has found this server leading a group that it may dissolve.
+    /// The time since which every report has found this server leading a group that it may
+    /// dissolve.
     unused_since: Option<Time>,
     /// The group that this server has given up.
     left: Option<Dissolution>,
 }
 
 impl Merge {
-    /// The state of a server that has just given up its group.
+    /// Returns the state of a server that has just given up its group.
     pub(super) fn after(dissolution: Dissolution) -> Merge {
         Merge { left: Some(dissolution), ..Merge::default() }
     }
 
-    /// The members with which an empty meta log begins.
+    /// Returns the initial membership of an empty meta log.
     pub(super) fn first_members(&self, cx: &ClusterContext<'_>) -> PeerState {
         match self.left {
             Some(left) => PeerState::expecting(left.servers.max(2), &[cx.own]),
@@ -83,14 +86,15 @@ impl Merge {
         }
     }
 
-    /// Like [`ClusterId::is_foreign`], but a server without an id also knows the group that it has
-    /// left. It would otherwise fetch that log again from a slower member.
+    /// Like [`ClusterId::is_foreign`], but a server without an id also treats the group that it has
+    /// left as foreign. Otherwise the server would fetch the old log again from a slower member.
     pub(super) fn is_foreign(&self, id: ClusterId, cx: &ClusterContext<'_>) -> bool {
         let has_left = self.left.is_some_and(|left| left.id == id);
         id.is_foreign(cx) || (has_left && cx.groups.cluster_id().is_none())
     }
 
-    /// Answers any message of the foreign group `other`, at most twice in a heartbeat.
+    /// Responds to any message from the foreign group `other` with a notice, at most twice per
+    /// heartbeat interval.
     pub(super) fn answer(&mut self, other: ClusterId, cx: &mut ClusterContext<'_>) {
         cx.meta.record_foreign_group();
         if cx.time < self.next_notice {
@@ -113,7 +117,7 @@ impl Merge {
         }
     }
 
-    /// Handles a message on [`SUBJECT`].
+    /// Handles a message on [`SUBJECT`]. Returns the action that this server must take, if any.
     pub(super) fn received(
         &mut self,
         payload: &[u8],
@@ -141,8 +145,9 @@ impl Merge {
         let server_id = node.server_id.clone();
         cx.nodes.mark_foreign(sender, cx.time);
 
-        // A member with another id has changed its volume, and the others may be about to. If they
-        // joined it as empty servers, their volumes would become old copies.
+        // A member with a different id has changed its volume, and the other members may be about
+        // to do the same. If they joined that member as empty servers, their volumes would become
+        // old copies.
         if cx.meta_members().contains(&sender) {
             // Without a leader this server would go on to serve the other cluster's streams.
             let is_starting = cx.meta.assignments().is_recovering() && cx.meta.leader().is_none();
@@ -177,7 +182,8 @@ impl Report {
         self.members.contains(&peer.0)
     }
 
-    /// Whether the group `own`, which has no streams, gives way to this one.
+    /// Returns whether the group `own`, which has no streams, must dissolve in favour of the
+    /// reported group.
     fn outranks(&self, own: ClusterId, cx: &ClusterContext<'_>) -> bool {
         // Leafnodes with a group of their own join their hub, never the other way round.
         let is_near = self.members.iter().any(|it| is_local_peer(PeerId(*it), cx) == Some(true));
@@ -191,16 +197,16 @@ impl Notice {
     }
 }
 
-/// Whether this server knows of a stream. Until a leader has confirmed the assignments, its files
-/// count too, and so does a directory that cannot be read.
+/// Returns whether this server knows of any stream. Until a leader has confirmed the assignments,
+/// stored stream files count too, and so does an unreadable directory.
 fn has_streams(cx: &ClusterContext<'_>) -> bool {
     let assignments = cx.meta.assignments();
     assignments.all().next().is_some()
         || (assignments.is_recovering() && !all_stored_streams(cx).is_ok_and(|it| it.is_empty()))
 }
 
-/// Whether this server leads a group in which no stream is assigned or proposed, and which has no Go
-/// server. That would keep its log.
+/// Returns whether this server leads a group that has no assigned or proposed stream and no Go
+/// server. A Go server would keep its log when the group dissolves.
 fn leads_unused_group(cx: &ClusterContext<'_>) -> bool {
     let id = cx.meta.id();
     cx.meta.leads()

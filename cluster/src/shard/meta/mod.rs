@@ -1,13 +1,14 @@
-//! The meta group on this server: its log, the resulting assignments, and start-up.
+//! The meta group on this server: its log, the resulting assignments, and startup.
 //!
-//! After a start the assignments are *recovering*: the log may be out of date, so nothing is
-//! created or removed until a leader has confirmed it. If no leader shows up, the server runs the
-//! assets whose files agree with its last snapshot, so that streams with their own quorum go on.
+//! After startup, the assignments are *recovering*: the log may be out of date, so nothing is
+//! created or removed until a leader has confirmed the log. If no leader appears, the server runs
+//! the assets whose files agree with its last snapshot, so that streams with their own quorum stay
+//! available.
 //!
-//! This module passes the group's events and entries to the parts that they concern. The state is
-//! in [`state`].
+//! This module passes the meta group's events and entries to the parts that handle them. The
+//! group's state is in [`state`].
 //!
-//! Invariant: the stream shards get the changes of the assignments in the order of the log.
+//! Invariant: the stream shards receive assignment changes in log order.
 
 mod broken_routes;
 pub(crate) mod directories;
@@ -61,8 +62,8 @@ pub(super) const NAME: &str = "_meta_";
 const LEADER_SUBJECTS: &str = "$SYS.JSC.*.ASSIGNMENT.*";
 
 impl ServerShard {
-    /// Sets the thresholds of the meta log after a reload, on the meta shard. A single server has
-    /// no such log.
+    /// Sets the compaction thresholds of the meta log after a configuration reload. Call this on
+    /// the meta shard. Does nothing on a standalone server, which has no meta log.
     pub fn set_meta_compaction(&mut self, thresholds: MetaCompaction) {
         if let Some(cluster) = &mut self.cluster {
             cluster.services.settings.meta_compaction = thresholds;
@@ -70,7 +71,8 @@ impl ServerShard {
         }
     }
 
-    /// Whether extending a hub's domain would lose streams; false on any shard but the meta shard.
+    /// Returns whether this server would lose streams by extending a hub's domain. Always `false`
+    /// on a shard other than the meta shard.
     pub fn needs_own_meta_group(&self) -> bool {
         self.meta_shard().is_some_and(|cluster| {
             cluster.state.servers.has_own_group()
@@ -78,8 +80,9 @@ impl ServerShard {
         })
     }
 
-    /// Stops waiting for a hub that is not extended because of
-    /// [`ServerShard::needs_own_meta_group`]. The next start waits for it again.
+    /// Stops waiting for a hub whose domain this server does not extend because of
+    /// [`ServerShard::needs_own_meta_group`]. After the next startup, the server waits for the hub
+    /// again.
     pub fn keep_own_meta_group(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out)
             && cluster.leadership.set_meta_observer(false)
@@ -102,7 +105,7 @@ impl ClusterState {
             metadata: Metadata::default(),
             secrets: cx.engine.files().secrets().clone(),
             bootstrap: Some(self.foreign_peers.merge.first_members(cx)),
-            // An empty directory may be a new server or a lost disk.
+            // An empty directory may mean a new server or a lost disk.
             was_member: true,
             memory: cx.engine.settings().memory_budget.clone(),
         };
@@ -147,7 +150,7 @@ impl ClusterState {
             GroupEvent::Leader(leader) => {
                 cx.meta.set_leader(leader);
                 if leader.is_some() && cx.meta.assignments().is_recovering() {
-                    // Until the leader has the statistics, this server counts as offline.
+                    // Until the leader has this server's statistics, this server counts as offline.
                     membership::publish_statistics(cx);
                 }
                 let text = match leader.map(|leader| (leader, cx.nodes.get(leader))) {
@@ -172,7 +175,7 @@ impl ClusterState {
         cx.out.unsubscribe(&cx.settings.system_account, LEADER_SUBJECTS, Target::Cluster);
     }
 
-    /// Stops applying meta entries: later ones may build on the one that failed.
+    /// Stops applying meta entries, because later entries may depend on the failed entry.
     fn fail_meta(&mut self, error: String, cx: &mut ClusterContext<'_>) {
         let text = format!("JetStream cluster meta group critical write error: {error}");
         cx.out.log(Level::Error, &text);
@@ -221,7 +224,7 @@ impl ClusterState {
                             audit_deletion(&op, cx);
                         }
                         let changes = cx.meta.apply(op, is_own);
-                        // A restart replays changes that are long past.
+                        // Do not log the old changes that a restart replays.
                         if !cx.meta.assignments().is_recovering() {
                             ClusterLog::new(cx.nodes, cx.out).peer_changes(&changes);
                         }
@@ -246,8 +249,8 @@ impl ClusterState {
         self.meta_snapshots.record_change(cx.time);
     }
 
-    /// Lets the stream shards run their assignments once those are confirmed, or no leader has
-    /// come.
+    /// Lets the stream shards run their assignments when a leader has confirmed the assignments, or
+    /// when no leader has appeared in time.
     pub(super) fn check_recovered(&mut self, cx: &mut ClusterContext<'_>) {
         let leader = cx.meta.leader().filter(|leader| *leader != cx.own);
         let start = StartTime { since: cx.since, uptime: cx.time, nodes: cx.nodes, leader };
@@ -275,7 +278,7 @@ impl ClusterState {
         self.servers.load_names(cx)?.check_server_name(cx)
     }
 
-    /// Reads the files that the last run left beside the logs. Must be called before the meta
+    /// Reads the files that the previous run left next to the logs. Must be called before the meta
     /// group's log is opened.
     pub(super) fn start_membership(&mut self, cx: &mut ClusterContext<'_>) {
         if cx.settings.is_observer && membership::was_not_extended(cx) {
@@ -284,19 +287,21 @@ impl ClusterState {
     }
 
     /// Begins the adoption of the stored streams if there is no meta state. Must succeed before
-    /// [`ClusterState::start_meta`] creates that.
+    /// [`ClusterState::start_meta`] creates the meta state.
     pub(super) fn prepare_adoption(&mut self, cx: &ClusterContext<'_>) -> Result<(), String> {
-        // In doubt, stored streams are offered to the cluster: as orphans they would be deleted.
+        // When in doubt, offer the stored streams to the cluster, because as orphans they would be
+        // deleted.
         if cx.engine.files().exists(&cx.logs_dir().join(NAME)) != Ok(true) {
             self.orphan_sweeper.start_as_new_member(cx)?;
         } else if !self.former_system_accounts.is_empty() {
-            // The other meta log may be the newer one.
+            // The meta log of the former system account may be the newer log.
             orphans::begin_adoption(cx)?;
         }
         Ok(())
     }
 
-    /// `is_full`: the disk reserve is released.
+    /// Runs the periodic membership checks. `is_full` means that the disk is full and the disk
+    /// reserve has been released.
     pub(super) fn tick_membership(&mut self, is_full: bool, cx: &mut ClusterContext<'_>) {
         // The old log is deleted by another thread.
         if self.restarts_meta && cx.engine.files().exists(&cx.logs_dir().join(NAME)) == Ok(false) {
@@ -307,7 +312,7 @@ impl ClusterState {
         interim_leader::tick(&self.leadership, &mut self.assets, cx);
     }
 
-    /// Handles `STATSZ`, `SHUTDOWN` or `LAMEDUCK` of a server.
+    /// Handles a server's `STATSZ`, `SHUTDOWN` or `LAMEDUCK` event.
     pub(super) fn server_event(
         &mut self,
         subject: &str,
@@ -334,7 +339,8 @@ impl ClusterState {
         }
     }
 
-    /// Handles what another server says about [`directories`].
+    /// Handles another server's notice about [`directories`]. Disables JetStream if this server's
+    /// store directory is an old copy.
     pub(super) fn directory_notice(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) {
         if !self.servers.directories_mut().received(payload, cx) {
             return;
@@ -349,7 +355,7 @@ impl ClusterState {
         self.disable(reason.to_owned(), Files::Keep, cx);
     }
 
-    /// Handles what a server says that has met another meta group; see [`merge`].
+    /// Handles the notice of a server that has encountered another meta group; see [`merge`].
     pub(super) fn merge_notice(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) {
         match self.foreign_peers.merge.received(payload, cx) {
             Some(Outcome::Dissolve(dissolution)) => {
@@ -385,7 +391,8 @@ impl ClusterState {
         }
     }
 
-    /// Heals streams and answers the request once the meta group has committed a server's removal.
+    /// Heals streams and replies to the removal request after the meta group has committed a
+    /// server's removal.
     fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
         let name = cx.nodes.names(&[peer]);
         cx.out.log(Level::Warn, &format!("JetStream cluster removed server {name}"));
@@ -396,7 +403,8 @@ impl ClusterState {
         self.router.admin_mut().server_removed(peer, cx);
     }
 
-    /// Sets whether this server extends its hub's domain, as a leafnode connection has shown.
+    /// Sets whether this server extends its hub's domain, which the server learns from a leafnode
+    /// connection.
     pub(super) fn observe_meta(&mut self, observes: bool, cx: &mut ClusterContext<'_>) {
         if observes {
             self.servers.forget_own_group();
@@ -411,8 +419,8 @@ impl ClusterState {
         } else if foreign_cluster::is_local_group(cx)
             || !foreign_cluster::are_adoptable(cx.meta.assignments())
         {
-            // The members give up their group together, when none of them leads it any more and no
-            // stream would be lost.
+            // The members give up their group together, when the group has no leader and no stream
+            // would be lost.
             self.assets.withdraw(cx.meta.id(), cx);
         } else {
             self.join_hub(cx);
@@ -488,8 +496,8 @@ impl ClusterState {
         self.reset_meta("extends the domain of its leafnode hub", cx);
     }
 
-    /// Gives up this server's own meta state to join another meta group. Its streams are offered to
-    /// that one.
+    /// Gives up this server's own meta state in order to join another meta group. The server's
+    /// streams are offered to the new group.
     fn reset_meta(&mut self, why: &str, cx: &mut ClusterContext<'_>) {
         if cx.shards.is_disabled() {
             return;
@@ -500,7 +508,7 @@ impl ClusterState {
         self.foreign_peers = foreign_cluster::ForeignPeers::default();
         self.stop_all(Files::Delete, cx);
         if let Err(reason) = orphans::begin_adoption(cx) {
-            // The next start finds no meta state, and tries again.
+            // The next startup finds no meta state, and tries again.
             cx.out.log(Level::Error, &format!("JetStream being DISABLED, {reason}"));
             return cx.shards.disable(reason);
         }

@@ -1,10 +1,10 @@
-//! The meta leader starts the moves that a balancing or an evacuation has queued.
+//! Starts, on the meta leader, the moves that a balancing or an evacuation has queued.
 //!
-//! The queue is part of the assignments, so the next leader goes on with it.
+//! The queue is part of the assignments, so the next meta leader continues with the same queue.
 //!
 //! Invariant: a move starts only between servers that no stream is joining or leaving, and only
-//! while all peers that its stream is to have are online. A stream without a leader holds up
-//! no other for long.
+//! while all target peers of its stream are online. A stream without a leader does not block other
+//! streams for long.
 
 use super::evacuation_room::EvacuationRoom;
 use super::reconcile::{Reconciler, check_single_move};
@@ -22,12 +22,13 @@ use jetstream::shard::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
 
-/// The most moves that are started or dropped in one round.
+/// The maximum number of moves to start or drop in one round.
 const MAX_PER_ROUND: usize = 32;
-/// How long a change of peers occupies its servers without a leader. An election takes less.
+/// How long a peer change without a leader keeps its servers marked as busy. An election takes less
+/// time.
 const MAX_LEADERLESS: Time = Time::from_secs(15);
 
-/// Since when each stream that changes its peers has had no leader, by the name of its group.
+/// The time since which each stream that is changing its peers has had no leader, by group name.
 #[derive(Default)]
 pub(super) struct LeaderlessChanges(BTreeMap<String, Time>);
 
@@ -47,15 +48,16 @@ impl LeaderlessChanges {
     }
 }
 
-/// Whether a stream has a RAFT group, and no leader that listens for catch-up requests.
+/// Returns whether a stream is replicated and has no leader that subscribes to catch-up requests.
 pub(crate) fn is_leaderless(stream: &StreamAssignment, cx: &ClusterContext<'_>) -> bool {
     stream.group.is_replicated()
         && !cx.out.has_literal_interest(&cx.settings.system_account, stream.sync.as_bytes())
 }
 
-/// Starts the queued moves whose turn it is. Streams report their sizes under `inbox`.
+/// Starts the queued moves that can start now. Streams report their sizes on subjects that begin
+/// with `inbox`.
 pub(crate) fn start_due(inbox: &str, reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
-    // A task may be about to cancel them.
+    // A task may be about to cancel the queued moves.
     if !cx.meta.leads() || reconciler.has_tasks() {
         return;
     }
@@ -79,26 +81,27 @@ pub(crate) fn start_due(inbox: &str, reconciler: &mut Reconciler, cx: &mut Clust
     room.expire(&busy, cx);
     let mut round = Round { busy, may_balance: obstacle(cx).is_none(), loads: None, room, inbox };
 
-    // Such an account may be gone, and an unreplicated stream shows that only once it moves.
+    // Accounts with a stalled move go last. Such an account may no longer exist, and an
+    // unreplicated stream reveals that only when it moves.
     let mut queued: Vec<&Stream> =
         assignments.all().filter(|it| !it.assignment.group.queued_moves.is_empty()).collect();
     queued.sort_by_key(|it| stalled_accounts.contains(it.assignment.account()));
     let changes = queued.into_iter().filter_map(|stream| round.advance(stream, cx));
     let changes: Vec<StreamAssignment> = changes.take(MAX_PER_ROUND).collect();
 
-    // A proposal would have to copy the assignments that this shares.
+    // Drop the clone first, or a proposal would have to copy the assignments that the clone shares.
     drop(assignments);
     for new in changes {
         reconciler.propose_stream_change(new, cx);
     }
 }
 
-/// Whether any move waits for its turn.
+/// Returns whether any move is queued.
 pub(crate) fn has_queued(cx: &ClusterContext<'_>) -> bool {
     cx.meta.planned().all().any(|it| !it.assignment.group.queued_moves.is_empty())
 }
 
-/// Why no replica may move for the sake of balance now.
+/// Returns the reason why no balancing move may start now, or `None` if balancing may proceed.
 pub(crate) fn obstacle(cx: &ClusterContext<'_>) -> Option<String> {
     let is_up = |peer| cx.nodes.get(peer).is_some_and(|node| node.online && node.room.is_some());
     if let Some(peer) = cx.meta_members().iter().find(|peer| !is_up(**peer)) {
@@ -107,13 +110,14 @@ pub(crate) fn obstacle(cx: &ClusterContext<'_>) -> Option<String> {
     go_server(cx).map(|peer| format!("server {} is a Go server", cx.nodes.name(peer)))
 }
 
-/// A member that would forget the queue if it became the meta leader.
+/// Returns a Go server in the meta group, if any. A Go server would forget the queue if it became
+/// the meta leader.
 fn go_server(cx: &ClusterContext<'_>) -> Option<PeerId> {
     let is_go = |peer: &PeerId| cx.nodes.is_old(*peer) || cx.nodes.is_go(*peer);
     cx.meta_members().iter().copied().find(is_go)
 }
 
-/// The servers that a stream is joining or leaving.
+/// Returns the servers that a stream is joining or leaving.
 fn changing_peers(stream: &StreamAssignment) -> impl Iterator<Item = PeerId> {
     let target = stream.target_peers();
     let joining = target.iter().copied().filter(move |peer| stream.is_joining(*peer));
@@ -121,7 +125,7 @@ fn changing_peers(stream: &StreamAssignment) -> impl Iterator<Item = PeerId> {
     joining.chain(leaving).chain(stream.group.paced_move().map(|it| it.from))
 }
 
-/// Proposes that these moves replace those that a stream has queued.
+/// Proposes to replace a stream's queued moves with `moves`.
 pub(crate) fn set_queue(
     old: &StreamAssignment,
     moves: Vec<PacedMove>,
@@ -133,8 +137,8 @@ pub(crate) fn set_queue(
     }
 }
 
-/// Queues a stream's part of an evacuation, and drops its part of a balancing, which has counted on
-/// the evacuated server.
+/// Queues a stream's move for an evacuation. Drops the stream's balancing moves, because the
+/// balancing plan assumed that the evacuated server stays in use.
 pub(crate) fn evacuate(
     old: &StreamAssignment,
     evacuation: PacedMove,
@@ -145,7 +149,7 @@ pub(crate) fn evacuate(
     let mut queue = old.group.queued_moves.clone();
     queue.retain(|queued| queued.is_evacuation && queued.from != peer);
 
-    // The change under way may be stuck on that very server.
+    // The change in progress may be stuck on the server that is being evacuated.
     let cannot_wait =
         old.is_joining(peer) || (old.is_changing() && old.group.paced_move().is_none());
     if old.group.involves(peer) && (cannot_wait || go_server(cx).is_some()) {
@@ -155,13 +159,15 @@ pub(crate) fn evacuate(
             return reconciler.propose_stream_change(old.with_group(group), cx);
         }
     } else if old.target_peers().contains(&peer) || !queue.is_empty() {
-        // In the second case the entry only keeps earlier evacuations from choosing that server.
+        // If the stream is not on the server, the entry only keeps earlier evacuations from
+        // choosing that server.
         queue.push(evacuation);
     }
     set_queue(old, queue, cx);
 }
 
-/// Completes the group that the planner has found for an evacuation, and warns if it lacks a peer.
+/// Completes the group that the planner has chosen for an evacuation, and logs a warning if the
+/// group lacks a peer.
 fn check_evacuated(
     old: &StreamAssignment,
     peer: PeerId,
@@ -189,13 +195,13 @@ struct Round<'a> {
     /// The servers on which no move may start.
     busy: BTreeSet<PeerId>,
     may_balance: bool,
-    /// Counted when a move first needs them.
+    /// The loads of the servers, computed when a move first needs them.
     loads: Option<Loads>,
     room: &'a mut EvacuationRoom,
     inbox: &'a str,
 }
 
-/// What becomes of a queued move.
+/// The decision about a queued move.
 enum MoveDecision {
     Wait,
     /// The move is no longer needed, or no longer possible.
@@ -205,7 +211,8 @@ enum MoveDecision {
 }
 
 impl Round<'_> {
-    /// A stream's next assignment, if its first queued move is started or dropped now.
+    /// Returns a stream's next assignment if the stream's first queued move starts or is dropped
+    /// now.
     fn advance(
         &mut self,
         stream: &Stream,
@@ -281,8 +288,8 @@ impl Round<'_> {
         from: PeerId,
         cx: &mut ClusterContext<'_>,
     ) -> MoveDecision {
-        // The evacuated server may be down if the others are a quorum. A move without one would
-        // hold up all that follow it.
+        // The evacuated server may be down if the other peers form a quorum. A move without a
+        // quorum would block all later moves.
         let peers = &old.group.peers;
         let is_needed = |peer: &&PeerId| **peer != from || peers.len() <= 2;
         if !peers.iter().filter(is_needed).all(|peer| cx.nodes.is_online(*peer)) {
@@ -293,7 +300,7 @@ impl Round<'_> {
             self.busy.insert(from);
             return MoveDecision::Wait;
         };
-        // A silent stream is placed like a new one, by its `max_bytes`.
+        // A stream that has not reported its size is placed like a new stream, by its `max_bytes`.
         let bytes = size.unwrap_or(0);
         let members = cx.meta_members().iter().copied();
         let too_small: Vec<PeerId> = members.filter(|it| available(*it, old, cx) < bytes).collect();
@@ -307,14 +314,15 @@ impl Round<'_> {
             return MoveDecision::Drop;
         }
 
-        // The next statistics of a server tell whether the last moves have left room.
+        // Only a server's next statistics show whether the latest moves have left enough space.
         let is_ready = |peer: &PeerId| {
             !self.busy.contains(peer)
                 && cx.nodes.is_online(*peer)
                 && bytes.saturating_add(self.room.unreported(*peer)) <= available(*peer, old, cx)
         };
         if !new.iter().all(is_ready) {
-            // Placing each of the server's other streams in vain would make the round long.
+            // Skip the server's other streams in this round, because trying to place each of them
+            // would take long.
             self.busy.insert(from);
             return MoveDecision::Wait;
         }
@@ -326,8 +334,8 @@ impl Round<'_> {
         MoveDecision::Start(Box::new(group), new.first().copied())
     }
 
-    /// The group of a stream that leaves `from`, and its new peers. Those are neither `unfit` nor
-    /// evacuated themselves.
+    /// Returns the new group of a stream that leaves `from`, and the group's new peers. A new peer
+    /// is neither in `unfit` nor being evacuated itself.
     fn replace(
         &mut self,
         old: &StreamAssignment,
@@ -347,7 +355,7 @@ impl Round<'_> {
     }
 }
 
-/// The bytes that a server has free for a stream, going by its statistics.
+/// Returns the bytes that a server has free for a stream, according to the server's statistics.
 fn available(peer: PeerId, stream: &StreamAssignment, cx: &ClusterContext<'_>) -> u64 {
     cx.nodes.get(peer).map_or(0, |node| node.available(stream.stream.config.storage, 0))
 }

@@ -1,5 +1,5 @@
-//! The meta leader's side of changes of peers: it proposes them, answers the steps that group
-//! leaders ask for, and heals groups that have lost peers.
+//! The meta leader's side of peer changes. The meta leader proposes the changes, handles the steps
+//! that group leaders request, and heals groups that have lost peers.
 //!
 //! Invariant: a stream has at most one queued task that remaps its consumers.
 
@@ -26,11 +26,12 @@ use std::sync::Arc;
 /// The maximum number of consumers that get new peers in one task.
 const MAX_REMAPPED_PER_TURN: usize = if cfg!(test) { 2 } else { 32 };
 
-/// The meta leader's work on assignments; see the module. A leader that steps down drops it.
+/// The meta leader's pending work on assignments. A leader that steps down drops this work.
 #[derive(Default)]
 pub(crate) struct Reconciler {
     queue: LeaderQueue,
-    /// Streams whose consumers a queued task goes on remapping, with the name of the next consumer.
+    /// The streams whose consumers a queued task continues to remap, each with the name of the next
+    /// consumer.
     remapping: BTreeMap<Asset, String>,
     room: EvacuationRoom,
     pub(super) leaderless: LeaderlessChanges,
@@ -49,7 +50,7 @@ impl Reconciler {
         self.queue.push(Box::new(task));
     }
 
-    /// Queues work that runs when all that earlier tasks have proposed is committed.
+    /// Queues work that runs after all proposals of earlier tasks are committed.
     pub(crate) fn after_commit(
         &mut self,
         task: impl FnOnce(&mut Reconciler, &mut ClusterContext<'_>) + Send + 'static,
@@ -62,7 +63,7 @@ impl Reconciler {
         self.add_task(task);
     }
 
-    /// Whether tasks are queued, ready or not.
+    /// Returns whether any task is queued, even if the task cannot run yet.
     pub(crate) fn has_tasks(&self) -> bool {
         !self.queue.is_empty()
     }
@@ -103,7 +104,8 @@ impl Reconciler {
         }
     }
 
-    /// Queues a task for a stream. It gets the assignment of its time, unless the stream was deleted.
+    /// Queues a task for a stream. The task gets the stream's assignment as it is when the task
+    /// runs, and is skipped if the stream was deleted.
     pub(crate) fn add_stream_task(
         &mut self,
         stream: Arc<StreamAssignment>,
@@ -118,7 +120,7 @@ impl Reconciler {
         });
     }
 
-    /// Proposes a stream's new assignment, and what follows from it for its consumers.
+    /// Proposes a stream's new assignment, and the resulting changes to the stream's consumers.
     pub(crate) fn propose_stream_change(
         &mut self,
         mut new: StreamAssignment,
@@ -139,8 +141,8 @@ impl Reconciler {
         cx.propose_ops(std::iter::once(Op::UpdateStream(new)).chain(consumers).collect());
     }
 
-    /// The first operations that bring a stream's consumers onto its target peers. Tasks propose
-    /// the others.
+    /// Returns the first operations that move a stream's consumers to the stream's target peers.
+    /// Queued tasks propose the remaining operations.
     fn remap_consumers(
         &mut self,
         stream: &StreamAssignment,
@@ -155,9 +157,9 @@ impl Reconciler {
         first: &str,
         cx: &mut ClusterContext<'_>,
     ) -> Vec<Op> {
-        // A leader of version 2.14 would end a move without the consumers that have not begun
-        // theirs. An unreplicated stream that starts anew on another server would drop what only
-        // the missing consumers need.
+        // A leader of version 2.14 would end a move without the consumers that have not begun to
+        // move. An unreplicated stream that starts anew on another server would drop the messages
+        // that only the missing consumers need.
         let needs_all = cx.nodes.has_old_peer(&stream.group)
             || (!stream.group.is_replicated()
                 && stream.stream.config.retention == RetentionPolicy::Interest);
@@ -237,8 +239,8 @@ impl Reconciler {
         cx.propose_ops(update.into_iter().chain(consumers).collect());
     }
 
-    /// Replaces the peers that have left the meta group and fills missing replicas, on `newcomer`
-    /// alone if there is one.
+    /// Replaces the peers that have left the meta group, and adds missing replicas. If `newcomer`
+    /// is given, new replicas are placed only on that server.
     pub(crate) fn heal_streams(&mut self, newcomer: Option<PeerId>, cx: &mut ClusterContext<'_>) {
         let streams = supported_streams(cx);
         self.add_stream_tasks(streams, move |reconciler, old, cx| {
@@ -279,8 +281,9 @@ impl Reconciler {
     }
 }
 
-/// Refuses to move a single replica between Go servers of 2.14 and of 2.15. The newer one needs
-/// further assignments for that, and the first of them makes the older one stop replicating.
+/// Refuses to move a single replica between Go servers of versions 2.14 and 2.15. The newer server
+/// needs further assignments for the move, and the first such assignment makes the older server
+/// stop replicating.
 pub(crate) fn check_single_move(
     group: &Group,
     replicas: usize,
@@ -298,14 +301,15 @@ pub(crate) fn check_single_move(
     Ok(())
 }
 
-/// The streams that this server may change.
+/// Returns the streams whose configurations this server supports, and may therefore change.
 pub(crate) fn supported_streams(cx: &ClusterContext<'_>) -> Vec<Arc<StreamAssignment>> {
     let all = cx.meta.planned().all().map(|stream| &stream.assignment);
     all.filter(|found| found.stream.unsupported().is_none()).cloned().collect()
 }
 
-/// A peer that has left a stream has deleted its consumers. If `new` brings it back before all of
-/// them were remapped, the others are remapped now: they would seem to run there.
+/// Remaps all remaining consumers of a stream now, if `new` brings back a peer that some consumers
+/// are still assigned to. The peer deleted its consumers when it left the stream, so these
+/// consumers would only seem to run there.
 fn remap_before_return(new: &StreamAssignment, cx: &mut ClusterContext<'_>) {
     let Some(stream) = cx.meta.planned().stream(new.account(), new.name()) else { return };
     let old = stream.assignment.clone();
@@ -324,9 +328,9 @@ pub(crate) fn propose_consumer_change(mut new: ConsumerAssignment, cx: &mut Clus
     cx.propose(Op::AssignConsumer(new));
 }
 
-/// Gives a consumer's change the form of version 2.14, which assigns new peers at once. It keeps
-/// its desired state until its stream is assigned to them: a server refuses a consumer whose stream
-/// it does not host.
+/// Converts a consumer's change to the form of version 2.14, which assigns new peers immediately.
+/// The consumer keeps its desired state until its stream is assigned to the new peers, because a
+/// server rejects a consumer whose stream it does not host.
 fn fit_to_old_peers(
     consumer: &mut ConsumerAssignment,
     stream: &StreamAssignment,
@@ -340,8 +344,8 @@ fn fit_to_old_peers(
     }
 }
 
-/// The operations that bring a stream's consumers onto its target peers, whatever versions those
-/// run.
+/// Returns all operations that move a stream's consumers to the stream's target peers, regardless
+/// of the versions that the peers run.
 pub(crate) fn remap_with_desired_states(
     stream: &StreamAssignment,
     cx: &mut ClusterContext<'_>,
@@ -349,8 +353,8 @@ pub(crate) fn remap_with_desired_states(
     remap_step(stream, "", usize::MAX, cx).0
 }
 
-/// Returns at most `limit` operations that remap a stream's consumers, from the name `first` on,
-/// and the name to go on with.
+/// Returns at most `limit` operations that remap a stream's consumers, starting at the name
+/// `first`. Also returns the name at which to continue, if consumers remain.
 fn remap_step(
     stream: &StreamAssignment,
     first: &str,
@@ -393,7 +397,7 @@ fn next_group(
 ) -> Option<Group> {
     let mut group = reconcile(old, replicas, request, settled, &mut || cx.random.id())?;
     match &mut group.desired {
-        // A move that version 2.14 began names no cluster to go to.
+        // A move that version 2.14 began names no target cluster.
         Some(desired) if old.desired.is_none() => {
             let node = desired.peers.first().and_then(|peer| cx.nodes.get(*peer));
             desired.cluster = node.map_or(&old.cluster, |node| &node.cluster).clone();
@@ -406,7 +410,7 @@ fn next_group(
     }
 
     if let Some(desired) = group.desired.as_ref().filter(|_| cx.nodes.has_old_peer(&group)) {
-        // A leader of version 2.14 would take the last peers for those that stay.
+        // A leader of version 2.14 assumes that the last peers in the list stay.
         let stays = desired.peers.clone();
         group.peers.sort_by_key(|peer| stays.contains(peer));
     }

@@ -1,11 +1,13 @@
-//! Assignments that a server could not carry out.
+//! Handles, on the meta leader, reports of assignments that a server could not carry out.
 //!
-//! The server reports the failure to the meta leader. The meta leader answers the client, and
+//! The server reports the failure to the meta leader. The meta leader replies to the client, and
 //! removes the asset if it was only just created, so that a failed request leaves nothing behind. A
-//! new stream that found no room is first retried in the clusters farther from its client.
+//! new stream that failed for lack of space is first retried in the clusters farther from its
+//! client.
 //!
-//! Invariant: a report removes only an asset that is being restored, or is new and has failed on
-//! so many peers that no quorum is left. A quorum may have acknowledged messages already.
+//! Invariant: a report removes an asset only if the asset is being restored, or is new and has
+//! failed on so many peers that no quorum is left. If a quorum is left, it may already have
+//! acknowledged messages.
 
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::Group;
@@ -38,7 +40,7 @@ pub(crate) struct Report {
     peer: Option<[u8; 8]>,
 }
 
-/// The failures that were reported for new groups, by their names. Each counts for [`NEW_FOR`].
+/// The failures reported for new groups, by group name. Each entry expires after [`NEW_FOR`].
 #[derive(Default)]
 pub(crate) struct FailedCreations(BTreeMap<String, FailedPeers>);
 
@@ -48,8 +50,8 @@ struct FailedPeers {
 }
 
 impl FailedCreations {
-    /// Records the failure of a peer, and returns whether the others are still a quorum. Each report
-    /// without a sender counts as that of another peer.
+    /// Records the failure of a peer, and returns whether the remaining peers still form a quorum.
+    /// Each report without a sender counts as coming from a different peer.
     fn leaves_quorum(&mut self, group: &Group, peer: Option<[u8; 8]>, now: Time) -> bool {
         self.0.retain(|_, it| now < it.since + NEW_FOR);
         let first = FailedPeers { since: now, peers: Vec::new() };
@@ -73,8 +75,9 @@ impl Report {
         .any(|kind| code == json!(ApiError::from(kind)).get("err_code"))
     }
 
-    /// Whether the restore of `stream` has failed, and not a later request. With Go servers in the
-    /// cluster, `restore_state` can stay in the assignment after the restore has ended.
+    /// Returns whether the report is about the restore of `stream`, and not about a later request.
+    /// With Go servers in the cluster, `restore_state` can stay in the assignment after the restore
+    /// has ended.
     fn is_about_restore(&self, stream: &StreamAssignment) -> bool {
         // A report of the Go server, which names no group, may be about a repeated creation.
         let may_be_later =
@@ -94,7 +97,7 @@ impl Report {
         };
         let (reply, removal) = if self.consumer.is_empty() {
             let failed = &stream.assignment.clone();
-            // Each peer reports, also when the stream has been placed anew in the meantime.
+            // Each peer reports, even if the stream has been placed elsewhere in the meantime.
             let committed = cx.meta.assignments().stream(&self.account, &self.stream);
             let group = match committed {
                 Some(committed) if self.group.is_empty() => &committed.assignment.group.name,
@@ -103,9 +106,10 @@ impl Report {
             if !self.is_update && !group.is_empty() && *group != failed.group.name {
                 return;
             }
-            // A stream that has started over has a new creation time too, but no client waits for it.
+            // A stream that has started over also has a new creation time, but no client is waiting
+            // for that stream.
             let is_creation = is_new(failed.created) && !failed.reply.is_empty();
-            // The group's leader answers the client, and the peer that failed tries again.
+            // The group's leader replies to the client, and the failed peer retries.
             if is_creation
                 && !self.is_about_restore(failed)
                 && creations.leaves_quorum(&failed.group, self.peer, cx.time)
@@ -138,7 +142,8 @@ impl Report {
     }
 }
 
-/// Places a new stream again, in a cluster farther from its client. Returns whether one was found.
+/// Places a new stream again, in a cluster farther from its client. Returns whether such a cluster
+/// was found.
 fn place_farther(failed: &StreamAssignment, cx: &mut ClusterContext<'_>) -> bool {
     let config = &failed.stream.config;
     let full = &failed.group.cluster;

@@ -1,25 +1,26 @@
 //! Snapshots of the assignments, which replace the meta group's log.
 //!
-//! Invariant: at most one snapshot is being encoded, and a change is always followed by a check
-//! whether one is due.
+//! Invariant: at most one snapshot is being encoded, and every change is followed by a check
+//! whether a snapshot is due.
 
 use crate::raft::Time;
 use crate::raft::types::Index;
 use crate::shard::ClusterContext;
 
-/// How long after a change a snapshot is taken, for a few assignments and for very many.
+/// The minimum and the maximum delay between a change and the snapshot. The delay grows with the
+/// size of the last snapshot.
 const SNAPSHOT_DELAY: (Time, Time) = (Time::from_secs(2), Time::from_secs(60));
-/// What each byte of the last snapshot adds to that delay.
+/// The delay per byte of the last snapshot.
 const SNAPSHOT_DELAY_PER_BYTE: Time = Time::from_micros(100);
 
-/// How long the log of the meta group must be before a snapshot replaces it. One threshold that is
-/// passed is enough; without any, a snapshot follows soon after every change. A shutdown always
-/// takes one.
+/// The thresholds above which a snapshot replaces the meta group's log. Exceeding either threshold
+/// is enough. If no threshold is set, a snapshot follows soon after every change. A shutdown always
+/// takes a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MetaCompaction {
-    /// `meta_compact`: entries in the log; 0 for no such threshold.
+    /// `meta_compact`: the number of entries in the log; 0 disables this threshold.
     pub entries: u64,
-    /// `meta_compact_size`: bytes of the log; 0 for no such threshold.
+    /// `meta_compact_size`: the size of the log in bytes; 0 disables this threshold.
     pub bytes: u64,
 }
 
@@ -37,12 +38,12 @@ pub(crate) struct MetaSnapshots {
     due: Option<Time>,
     /// The size of the last snapshot.
     bytes: usize,
-    /// The last entry in the snapshot that a task encodes.
+    /// The last entry in the snapshot that a task is encoding.
     encoding: Option<Index>,
 }
 
 impl MetaSnapshots {
-    /// Schedules a snapshot, the later the more it costs.
+    /// Schedules a snapshot after a change. The larger the last snapshot was, the longer the delay.
     pub(crate) fn record_change(&mut self, now: Time) {
         let bytes = u32::try_from(self.bytes).unwrap_or(u32::MAX);
         let delay = (SNAPSHOT_DELAY_PER_BYTE * bytes).clamp(SNAPSHOT_DELAY.0, SNAPSHOT_DELAY.1);
@@ -59,7 +60,7 @@ impl MetaSnapshots {
         self.bytes = bytes;
     }
 
-    /// Starts a task that encodes a snapshot, if that is due.
+    /// Starts a task that encodes a snapshot, if a snapshot is due.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         if self.due.take_if(|due| *due <= cx.time).is_some()
             && is_log_long(cx)
@@ -76,7 +77,7 @@ impl MetaSnapshots {
         }
     }
 
-    /// Takes a snapshot at once, which takes long with many assignments.
+    /// Takes a snapshot synchronously, which is slow if there are many assignments.
     pub(crate) fn take(&mut self, cx: &mut ClusterContext<'_>) {
         if let Some(applied) = snapshot_index(cx) {
             self.install(applied, cx.meta.assignments().snapshot(), cx);
@@ -103,7 +104,8 @@ fn is_log_long(cx: &ClusterContext<'_>) -> bool {
     cx.settings.meta_compaction.is_due(entries, log.map_or(0, |log| log.state().bytes))
 }
 
-/// The last entry that a snapshot would replace now; `None` if there is none.
+/// Returns the last entry that a snapshot would replace now, or `None` if there is nothing to
+/// replace.
 fn snapshot_index(cx: &ClusterContext<'_>) -> Option<Index> {
     let raft = cx.groups.raft(cx.meta.id()).filter(|_| cx.meta.failure().is_none())?;
     Some(raft.progress().1).filter(|applied| *applied > raft.log_start().index)

@@ -1,29 +1,30 @@
-//! Whether an asset was created before this server started.
+//! Decides whether an asset was created before this server started.
 //!
-//! The time of a creation comes from the meta leader's clock. If this server's clock is behind, or
-//! all were set back, an old asset seems to be from the future. So does a new one under a leader
-//! whose clock is ahead. The times in the servers' statistics tell the two apart.
+//! An asset's creation time comes from the meta leader's clock. If this server's clock is behind,
+//! or if all clocks were set back, an old asset appears to be created in the future. The same
+//! happens to a new asset if the leader's clock is ahead. The times in the servers' statistics
+//! distinguish the two cases.
 //!
-//! Invariant: a time from the future counts as old only if no known clock, the meta leader's among
-//! them, has shown it since the start.
+//! Invariant: a creation time in the future counts as old only if no known clock, including the
+//! meta leader's clock, has shown that time since this server started.
 
 use crate::meta::nodes::{MAX_STATSZ_DELAY, Nodes};
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use jetstream::util::time::Timestamp;
 
-/// This server's start, on its own clock and on those of the others.
+/// The time of this server's startup, on its own clock and on the clocks of the other servers.
 pub(crate) struct StartTime<'a> {
-    /// The start on this server's clock.
+    /// The time of startup on this server's clock.
     pub since: Timestamp,
     pub uptime: Time,
     pub nodes: &'a Nodes,
-    /// The meta leader, if that is another server.
+    /// The meta leader, if another server leads.
     pub leader: Option<PeerId>,
 }
 
 impl StartTime<'_> {
-    /// Whether this server started after an asset was `created`.
+    /// Returns whether this server started after `created`, the creation time of an asset.
     pub(crate) fn is_after(&self, created: Timestamp) -> bool {
         let mut origins = self.nodes.iter().filter_map(|(_, node)| node.clock_origin);
         created < self.since
@@ -37,14 +38,16 @@ impl StartTime<'_> {
         self.latest(self.since) < time
     }
 
-    /// False until the meta leader's statistics have arrived.
+    /// Returns `false` while another server leads the meta group and its statistics have not
+    /// arrived.
     pub(crate) fn knows_leader_clock(&self) -> bool {
         let is_known =
             |peer: PeerId| self.nodes.get(peer).is_some_and(|it| it.clock_origin.is_some());
         self.leader.is_none_or(is_known)
     }
 
-    /// The latest time that a clock may show now, which showed `origin` at the start.
+    /// Returns the latest time that a clock may show now if the clock showed `origin` at this
+    /// server's startup.
     fn latest(&self, origin: Timestamp) -> Timestamp {
         origin.saturating_add(self.uptime + MAX_STATSZ_DELAY)
     }

@@ -1,8 +1,8 @@
 //! The meta group's state on this shard: the assignments, the leader, and this leader's proposals
 //! in flight.
 //!
-//! Invariant: the planned assignments are the committed ones with the proposals in flight applied,
-//! and only a leader has any in flight.
+//! Invariant: the planned assignments are the committed assignments with the proposals in flight
+//! applied, and only a leader has proposals in flight.
 
 use super::start_time::StartTime;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
@@ -24,44 +24,45 @@ use std::sync::Arc;
 
 /// A server that has seen no meta leader for this long starts from its last snapshot.
 const START_WITHOUT_LEADER: Time = Time::from_secs(5);
-/// How long a recovery may wait for the leader's statistics. Servers send them every 10 s.
+/// How long recovery may wait for the leader's statistics. Servers send their statistics every
+/// 10 s.
 const AWAIT_CLOCK: Time = Time::from_secs(12);
 /// Requests are refused for lack of a leader only after the server has run this long.
 const LEADERLESS_AFTER: Time = Time::from_secs(10);
 
-/// How much of the meta log a shard has. An entry may hold several changes.
+/// How much of the meta log a shard has received. An entry may hold several changes.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct MetaProgress {
-    /// The shard has no change of a later entry.
+    /// The shard has received no change from an entry after this position.
     pub begun: Position,
-    /// The shard has all changes up to this entry.
+    /// The shard has received all changes up to this position.
     pub completed: Position,
 }
 
 /// The meta group as this server sees it. A stream shard has only the assignments and the progress.
 #[derive(Default)]
 pub(crate) struct Meta {
-    /// The id of its RAFT group; on a stream shard 0, which no group has.
+    /// The id of the meta RAFT group. On a stream shard the id is 0, which no group has.
     id: GroupId,
     assignments: Assignments,
     progress: MetaProgress,
-    /// The assignments with the proposals in flight; only the leader has them.
+    /// The assignments with the proposals in flight applied; `None` unless this server leads.
     proposed: Option<Assignments>,
     /// The log entries of the proposals in flight.
     in_flight: VecDeque<Index>,
-    /// A forwarded proposal was applied to `proposed` out of order.
+    /// Whether a forwarded proposal was applied to `proposed` out of order.
     is_proposed_stale: bool,
     /// The term in which this server leads, and since when.
     leads: Option<(Term, Timestamp)>,
     leader: Option<PeerId>,
     /// When the log was opened.
     opened: Option<Time>,
-    /// The entry of the current leader that ends the recovery when it is applied.
+    /// The current leader's entry that ends the recovery when this server applies it.
     recovered_at: Option<(Term, Index)>,
     /// See [`Meta::awaits_clock`].
     awaits_clock_until: Option<Time>,
     has_started_alone: bool,
-    /// This server has been a member since its recovery.
+    /// Whether this server has been a member of the meta group since its recovery.
     is_member: bool,
     /// The error that stopped this server from applying meta entries.
     failure: Option<String>,
@@ -69,7 +70,7 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    /// The state before the log of the group `id` is replayed.
+    /// Creates the state before the log of the group `id` is replayed.
     pub(crate) fn new(id: GroupId) -> Meta {
         Meta { id, assignments: Assignments::recovering(), ..Meta::default() }
     }
@@ -91,7 +92,8 @@ impl Meta {
         &mut self.progress
     }
 
-    /// The assignments including proposals in flight. New requests are validated against these.
+    /// Returns the assignments including the proposals in flight. New requests are validated
+    /// against these assignments.
     pub(crate) fn planned(&self) -> &Assignments {
         self.proposed.as_ref().unwrap_or(&self.assignments)
     }
@@ -106,12 +108,12 @@ impl Meta {
         self.leads.is_some()
     }
 
-    /// The term in which this server leads the meta group.
+    /// Returns the term in which this server leads the meta group, or `None` if it does not lead.
     pub(crate) fn term(&self) -> Option<Term> {
         self.leads.map(|(term, _)| term)
     }
 
-    /// Since when this server leads the meta group.
+    /// Returns when this server became the meta leader, or `None` if it does not lead.
     pub(crate) fn leader_since(&self) -> Option<Timestamp> {
         self.leads.map(|(_, since)| since)
     }
@@ -120,27 +122,29 @@ impl Meta {
         self.leader
     }
 
-    /// The error that stopped this server from applying meta entries.
+    /// Returns the error that stopped this server from applying meta entries, if any.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
-    /// Whether this server listens for a leader, and has none although it has run for a while.
+    /// Returns whether this server knows no meta leader although its meta log has been open for a
+    /// while. Returns `false` if the log has failed, because the server then cannot hear a leader.
     pub(crate) fn is_leaderless(&self, groups: &Groups, now: Time) -> bool {
         self.leader.is_none()
             && self.opened.is_some_and(|opened| opened + LEADERLESS_AFTER < now)
             && !groups.has_failed_log(self.id)
     }
 
-    /// Whether this server has handed the leadership over, and listens for a leader. However briefly
-    /// it has run, it is not waiting for the first election then.
+    /// Returns whether this server has transferred the meta leadership and knows no successor yet.
+    /// In that case the server is not waiting for the first election, however briefly it has run.
+    /// Returns `false` if the log has failed.
     pub(crate) fn lacks_successor(&self, groups: &Groups) -> bool {
         self.leader.is_none()
             && groups.raft(self.id).is_some_and(|raft| raft.handed_over_in().is_some())
             && !groups.has_failed_log(self.id)
     }
 
-    /// The assignment of a stream, proposals in flight included.
+    /// Returns the assignment of a stream, including proposals in flight.
     pub(crate) fn planned_stream(
         &self,
         account: &str,
@@ -150,8 +154,8 @@ impl Meta {
         Ok(found.ok_or(ErrorKind::StreamNotFound)?.assignment.clone())
     }
 
-    /// The assignment of a consumer, proposals in flight included, without the request that made
-    /// it.
+    /// Returns the assignment of a consumer, including proposals in flight. The reply subject and
+    /// the initial state of the original request are removed.
     pub(crate) fn planned_consumer(
         &self,
         account: &str,
@@ -163,7 +167,8 @@ impl Meta {
         Ok(ConsumerAssignment { reply: String::new(), state: None, ..(**found).clone() })
     }
 
-    /// The assigned group of an asset, and the number of replicas that it should have.
+    /// Returns the assigned group of an asset and the number of replicas that the asset should
+    /// have, or `None` if the asset is not assigned.
     pub(crate) fn assigned_group(&self, asset: &Asset, nodes: &Nodes) -> Option<(&Group, usize)> {
         let stream = self.assignments().stream(&asset.account, &asset.stream)?;
         let parent = &stream.assignment;
@@ -177,9 +182,9 @@ impl Meta {
         Some((&consumer.group, if waits { consumer.group.peers.len() } else { replicas }))
     }
 
-    /// Whether a consumer is moving to the target peers of its stream without a desired state,
-    /// because the stream has a peer of version 2.14. The stream can have one nevertheless: a Go
-    /// leader of version 2.15 asks for it.
+    /// Returns whether a consumer is moving to its stream's target peers without a desired state,
+    /// because the stream has a peer of version 2.14. The stream itself can still have a desired
+    /// state, because a Go leader of version 2.15 requests it.
     pub(crate) fn follows_in_the_old_way(
         &self,
         consumer: &ConsumerAssignment,
@@ -196,7 +201,8 @@ impl Meta {
             && group.target(replicas).iter().all(|peer| stream.target_peers().contains(peer))
     }
 
-    /// Why no server can answer for an asset, as far as the meta leader knows.
+    /// Checks whether any server can answer for an asset, as far as the meta leader knows. The
+    /// error says why no server can.
     pub(crate) fn check_available(&self, asset: &Asset, nodes: &Nodes) -> Result<(), ApiError> {
         let stream = self.planned().stream(&asset.account, &asset.stream);
         let stream = stream.ok_or(ErrorKind::StreamNotFound)?;
@@ -218,8 +224,8 @@ impl Meta {
         }
     }
 
-    /// Keeps a stream shard's copy current. Changes that do not come from the log replace what it
-    /// knows.
+    /// Updates a stream shard's copy of the assignments. Changes that do not come from the log
+    /// replace the whole copy.
     pub(crate) fn follow(&mut self, changes: &[Change], origin: Origin) {
         match origin {
             Origin::Log => {}
@@ -238,7 +244,7 @@ impl Meta {
         }
     }
 
-    /// Whether a message with another cluster id has arrived since the start.
+    /// Returns whether a message with another cluster id has arrived since startup.
     pub(super) fn has_met_foreign_group(&self) -> bool {
         self.has_met_foreign_group
     }
@@ -270,12 +276,12 @@ impl Meta {
         self.failure.get_or_insert(error);
     }
 
-    /// Replaces the assignments by those of a snapshot.
+    /// Replaces the assignments with the assignments in a snapshot. Returns the resulting changes.
     pub(super) fn restore(&mut self, snapshot: &[u8]) -> Result<Vec<Change>, Malformed> {
         self.assignments.restore(snapshot)
     }
 
-    /// Begins to apply the entry `index`. Returns whether this leader has proposed it.
+    /// Begins to apply the entry `index`. Returns whether this leader proposed the entry.
     pub(super) fn begin_entry(&mut self, index: Index) -> bool {
         let is_own = self.in_flight.front() == Some(&index);
         if is_own {
@@ -311,9 +317,13 @@ impl Meta {
         }
     }
 
-    /// Ends the recovery once this server has applied an entry of the current leader's own term:
-    /// everything that was ever committed comes before it. The leader's commit index alone proves
-    /// nothing; it lags after an election. Returns the assignments that may run from now on.
+    /// Ends the recovery when this server has applied an entry of the current leader's own term,
+    /// because everything that was ever committed precedes such an entry. The leader's commit index
+    /// alone proves nothing, because it lags after an election.
+    ///
+    /// Returns the assignments that may run from now on: the confirmed assignments when the
+    /// recovery ends, or, once, the unconfirmed assignments if no leader appears in time. Returns
+    /// `None` otherwise.
     pub(super) fn check_recovered(
         &mut self,
         groups: &Groups,
@@ -343,7 +353,8 @@ impl Meta {
         starts_alone.then(|| (all(), Origin::Unconfirmed))
     }
 
-    /// Whether the recovery waits to learn the leader's clock, because assets are from the future.
+    /// Returns whether the recovery must wait to learn the leader's clock, because some assets have
+    /// creation times in the future.
     fn awaits_clock(&mut self, start: &StartTime<'_>, now: Time) -> bool {
         if start.knows_leader_clock() {
             return false;

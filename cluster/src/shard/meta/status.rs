@@ -1,13 +1,13 @@
-//! Sends this server's [`Status`], and records those of its peers.
+//! Sends this server's [`Status`], and records the statuses of its peers.
 //!
 //! ```text
 //! $JSC.STATUS:  JSON {protocol, server_name, server_id, status}
 //! ```
 //!
-//! A server sends its status when that changes, and repeats it while anything is wrong. So a
-//! healthy cluster sends none.
+//! A server sends its status when the status changes, and repeats the status while anything is
+//! wrong. A healthy cluster therefore sends no status messages.
 //!
-//! Invariant: a status counts only for the process that has sent it.
+//! Invariant: a status applies only to the server process that sent it.
 
 use super::broken_routes::BrokenRoutes;
 use crate::meta::nodes::{PROTOCOL, peer_id, statsz_subject};
@@ -21,10 +21,10 @@ use serde_json::json;
 use std::collections::BTreeMap;
 
 pub(crate) const SUBJECT: &str = "$JSC.STATUS";
-/// How long a route counts as stalling after a stall. A route that keeps stalling recovers between
-/// the stalls.
+/// How long a route counts as stalling after a stall, because a route that keeps stalling recovers
+/// between stalls.
 const STALLING_FOR: Time = Time::from_secs(15);
-/// With more unreadable streams on one shard, the whole disk counts as failing.
+/// If one shard has more unreadable streams than this, the whole disk counts as failing.
 const MAX_UNREADABLE: usize = 16;
 
 #[derive(Serialize, Deserialize)]
@@ -35,7 +35,7 @@ struct Message {
     status: Status,
 }
 
-/// Finds out and sends this server's status; see the module.
+/// Determines this server's status, and sends the status to the peers.
 #[derive(Default)]
 pub(super) struct StatusReporter {
     repeat_due: Time,
@@ -45,7 +45,8 @@ pub(super) struct StatusReporter {
 }
 
 impl StatusReporter {
-    /// Updates this server's entry in the peer table, and tells the peers if that is due.
+    /// Updates this server's entry in the peer table, and sends the status to the peers if it has
+    /// changed or a repeat is due.
     pub(super) fn tick(&mut self, is_full: bool, routes: &[Route], cx: &mut ClusterContext<'_>) {
         let stalling = routes.iter().filter(|route| route.is_stalling);
         self.stalled_at.extend(stalling.map(|route| (peer_id(&route.server_name), cx.time)));
@@ -99,7 +100,8 @@ pub(crate) fn received(payload: &[u8], cx: &mut ClusterContext<'_>) {
     if cx.nodes.get(peer).is_some_and(|node| node.server_id == server_id) {
         cx.nodes.set_status(peer, status, cx.time);
     } else if server_id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-        // The link has come up after the sender's last statistics. The sender repeats its status.
+        // The link came up after the sender's last statistics, so request new statistics. The
+        // sender will repeat its status.
         cx.out.send_system(&statsz_subject(&server_id), b"");
     }
 }

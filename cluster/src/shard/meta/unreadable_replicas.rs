@@ -1,9 +1,11 @@
 //! Keeps a stream's consumers away from a replica that cannot read one of its blocks.
 //!
-//! Its server's status names the stream. Replicated consumers change their leader and watchers move
-//! by themselves. The meta leader evacuates the other consumers that have no second replica.
+//! The status of the replica's server names the stream. Replicated consumers then change their
+//! leader, and watchers move on their own. The meta leader evacuates the remaining consumers, which
+//! have no second replica.
 //!
-//! Invariant: an unreadable stream moves no consumer of another stream, and none without its state.
+//! Invariant: an unreadable stream moves no consumer of another stream, and no consumer moves
+//! without its state.
 
 use super::reconcile::propose_consumer_change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
@@ -12,7 +14,8 @@ use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::watchers::{destinations, is_watcher_on};
 
-/// The consumers that leave one replica at a time. Each has a RAFT group meanwhile.
+/// The maximum number of consumers that leave one replica at a time. Each consumer has a RAFT group
+/// while it moves.
 const MAX_EVACUATING: usize = 32;
 
 /// Evacuates the next consumers of each unreadable replica, if this server is the meta leader.
