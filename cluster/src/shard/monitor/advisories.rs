@@ -16,8 +16,8 @@ struct Advisory<'a> {
 }
 
 impl Advisory<'_> {
-    /// Publishes the advisory in an account if the subject has interest. `fields` is called only
-    /// then.
+    /// Publishes the advisory in an account if the subject has interest. `fields` is called only in
+    /// that case.
     fn publish(
         &self,
         account: &str,
@@ -65,7 +65,7 @@ pub(crate) fn quorum_lost(id: GroupId, assets: &Assets, cx: &mut ClusterContext<
     advise_group(id, "quorum_lost", &json!({}), assets, cx);
 }
 
-/// Publishes an advisory about a group in its own account and in the system account.
+/// Publishes an advisory about a group in the asset's account and in the system account.
 fn advise_group(
     id: GroupId,
     event: &str,

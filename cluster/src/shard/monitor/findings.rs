@@ -1,8 +1,9 @@
-//! The problems of a cluster: those that follow from the assignments and from which servers are
-//! online, and those that only a replica knows.
+//! Finds the problems of a cluster: problems that follow from the assignments and from which
+//! servers are online, and problems that only a replica knows about.
 //!
-//! Invariants: the consumers of a stream without a quorum are not reported besides it, and a stream
-//! that works without an offline server is counted in that server's finding.
+//! Invariants: the consumers of a stream without a quorum are not reported in addition to the
+//! stream. A stream that keeps working while a server is offline is counted in that server's
+//! finding.
 
 use super::info::ClusterView;
 use crate::meta::Assignments;
@@ -16,7 +17,7 @@ use jetstream::problem::{Finding, Kind};
 use jetstream::shard::{Inspection, StreamId};
 use jetstream::util::time::Timestamp;
 
-/// A copy of the meta group's state, which any thread can search without holding a shard.
+/// A copy of the meta group's state, which any thread can search without holding a shard's lock.
 pub struct Availability {
     assignments: Assignments,
     nodes: Nodes,
@@ -26,7 +27,8 @@ pub struct Availability {
 }
 
 impl Availability {
-    /// Returns the servers that are offline, and what suffers from that in the whole cluster.
+    /// Returns findings for the offline servers, and for everything in the cluster that is
+    /// unavailable or degraded according to the meta group's state.
     pub fn findings(&self) -> Vec<Finding> {
         let offline = self.offline(&self.members);
         let unreachable = |peer: &PeerId| {
@@ -63,7 +65,7 @@ impl Availability {
         let offline = self.offline(&group.peers);
         let placed = group.target(replicas).len();
         if !offline.is_empty() {
-            // A consumer's peers are among those of its stream.
+            // A consumer's peers are a subset of its stream's peers.
             for consumer in stream.consumers.values() {
                 if let Some(cause) = self.lack_of_quorum(&consumer.group) {
                     add(Kind::ConsumerUnavailable, &consumer.name, cause);
@@ -88,7 +90,7 @@ impl Availability {
 }
 
 impl ServerShard {
-    /// The state of the meta group; `None` on any shard but the meta shard.
+    /// Returns a copy of the meta group's state, or `None` on a shard other than the meta shard.
     pub fn availability(&self, now: Timestamp) -> Option<Availability> {
         let (assignments, nodes, members) = self.meta_state()?;
         let report = self.meta_report(now)?;
@@ -96,7 +98,8 @@ impl ServerShard {
         Some(Availability { assignments, nodes, members, has_leader, quorum: report.quorum_needed })
     }
 
-    /// Takes one [step](Inspection::step), and adds what the replicas know.
+    /// Takes one [step](Inspection::step) of an inspection, and adds the problems that this shard's
+    /// replicas know about.
     pub fn inspect(&mut self, inspection: &mut Inspection, now: Timestamp) {
         let is_first = inspection.is_between_shards();
         let streams = inspection.step(&mut self.engine, now);

@@ -1,13 +1,13 @@
-//! Whether this server's part of the cluster is ready, as `/healthz` reports it.
+//! Checks whether this server's part of the cluster is ready, as `/healthz` reports it.
 //!
-//! The check only reads: it never repairs anything. Its texts are those of the Go server. Where
-//! servers are missing, their names follow after a colon.
+//! The check only reads, and never repairs anything. The error texts match the Go server's texts.
+//! If servers are missing, their names follow after a colon.
 //!
-//! Unlike the Go server, a replica whose group has no leader is not healthy: a rolling restart that
-//! went on at that moment could take the group's quorum away.
+//! Unlike in the Go server, a replica whose group has no leader is not healthy, because a rolling
+//! restart that continued at that moment could cost the group its quorum.
 //!
-//! Invariant: a check in several parts visits every asset that exists from its first part to its
-//! last.
+//! Invariant: a check that takes several calls visits every asset that exists from the first call
+//! to the last.
 
 use super::info::ClusterView;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
@@ -27,11 +27,12 @@ use jetstream::util::time::Timestamp;
 use parser::compat::quote::quote;
 use std::ops::Bound::{Included, Unbounded};
 
-/// A consumer that was created within this time need not run yet. Clients create consumers all the
-/// time, and each would fail a readiness probe until it has a leader.
+/// A consumer that was created within this time need not be running yet. Clients create consumers
+/// all the time, and each new consumer would otherwise fail a readiness probe until it has a
+/// leader.
 const NEW_CONSUMER: Time = Time::from_secs(5);
-/// A stream replica counts as current for this long after it last was: a busy follower is often an
-/// entry behind.
+/// A stream replica counts as current for this long after it was last current, because a busy
+/// follower is often one entry behind.
 const RECENTLY: Time = Time::from_secs(1);
 
 const STALLED_DISK: &str = "group node unhealthy: its disk has stalled";
@@ -46,8 +47,8 @@ pub struct HealthCheck {
     pub problems: Vec<Unhealthy>,
     /// Whether everything is checked.
     pub is_done: bool,
-    /// The account, the stream and the consumer to go on with. Without a consumer, the stream
-    /// itself is next.
+    /// The account, stream and consumer at which the check continues. If the consumer is empty, the
+    /// stream itself is next.
     next: [String; 3],
 }
 
@@ -59,16 +60,17 @@ impl HealthCheck {
 }
 
 impl ServerShard {
-    /// Why the meta layer of this server is not ready; `None` if it is, and on any shard but the
-    /// meta shard.
+    /// Returns the reason why this server's meta layer is not ready. Returns `None` if the meta
+    /// layer is ready, and on a shard other than the meta shard.
     pub fn meta_problem(&self, now: Timestamp) -> Option<String> {
         let cluster = self.meta_shard()?;
         meta_problem(cluster.view(&self.engine, now), cluster.state.leadership.is_meta_observer())
     }
 
-    /// Checks the streams and consumers that this shard stores or, in a cluster, is assigned. An
-    /// empty name stands for all. A server of a cluster ignores `stored`, and checks a bounded part
-    /// in each call: the caller repeats it until `check` is done.
+    /// Checks the streams and consumers that this shard stores or, in a cluster, that are assigned
+    /// to this shard. `names` selects an account, a stream and a consumer; an empty name selects
+    /// all. A clustered server ignores `stored` and checks a bounded number of assets per call, so
+    /// the caller must repeat the call until `check` is done.
     pub fn check_assets(
         &self,
         names: [&str; 3],
@@ -155,7 +157,8 @@ impl Check<'_> {
         }
     }
 
-    /// The streams that the request names. What is not assigned to this server counts as not found.
+    /// Returns the streams that the request names. A stream or consumer that is not assigned to
+    /// this server counts as not found.
     fn selected_streams(&self, names: [&str; 3]) -> Result<Vec<&Stream>, Unhealthy> {
         let [account, stream, consumer] = names;
         let assignments = self.cluster.meta.assignments();
@@ -180,8 +183,8 @@ impl Check<'_> {
         }
     }
 
-    /// Checks consumers from `first` on, while any are `left` for this call. Returns the one to go
-    /// on with.
+    /// Checks consumers starting at `first`, while the budget `left` lasts. Returns the name of the
+    /// consumer at which to continue, or `None` if all were checked.
     fn consumers<'a>(
         &self,
         stream: &'a Stream,
@@ -291,14 +294,16 @@ impl Check<'_> {
         }
     }
 
-    /// Blames the RAFT log if that has failed, and the store of the stream or consumer otherwise.
+    /// Formats a write error. The text blames the RAFT log if the log has failed, and otherwise the
+    /// store of the stream or consumer.
     fn write_error(&self, id: GroupId, kind: &str, error: &str) -> String {
         let has_log =
             self.cluster.groups.raft(id).is_some_and(|raft| raft.state() != State::Closed);
         format!("{} write error: {error}", if has_log { kind } else { "node" })
     }
 
-    /// `leads` is set once a leader has applied its whole log.
+    /// Returns why this server's member of a group is unhealthy, if it is. `leads` means that this
+    /// server is the leader and has applied its whole log.
     fn group_problem(&self, id: GroupId, group: &Group, leads: bool) -> Option<String> {
         let (cluster, time) = (self.cluster, self.cluster.time);
         let Some(raft) = cluster.groups.raft(id) else {
@@ -359,7 +364,8 @@ fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
     })
 }
 
-/// A message suffix naming the peers that a damaged member must hear from; empty if there are none.
+/// Returns a message suffix that names the peers from which a member with a corrupt or empty log
+/// must hear. The suffix is empty if there are no such peers.
 fn awaited_peers(view: ClusterView<'_>, id: GroupId) -> String {
     let awaited = view.groups.raft(id).map(|raft| raft.waits_for()).unwrap_or_default();
     if awaited.is_empty() {

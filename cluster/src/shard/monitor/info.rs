@@ -23,7 +23,7 @@ use jetstream::util::time::Timestamp;
 /// A replica that has been silent this long is not current, whatever its last known lag.
 const SILENT: Time = Time::from_secs(10);
 
-/// What a shard knows of the cluster at one moment. It can change nothing.
+/// A read-only view of what a shard knows about the cluster at one moment.
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterView<'a> {
     pub engine: &'a Shard,
@@ -39,7 +39,7 @@ pub(crate) struct ClusterView<'a> {
 }
 
 impl<'a> ClusterView<'a> {
-    /// The view between calls from the driver.
+    /// Creates a view between calls from the driver.
     pub(crate) fn new(
         assets: &'a Assets,
         services: &'a Services,
@@ -51,7 +51,7 @@ impl<'a> ClusterView<'a> {
         ClusterView { engine, time, settings, own: *own, groups, nodes, meta, shards, assets }
     }
 
-    /// The view during a call from the driver.
+    /// Creates a view during a call from the driver.
     pub(crate) fn of(assets: &'a Assets, cx: &'a ClusterContext<'_>) -> ClusterView<'a> {
         let ClusterContext { engine, time, settings, own, groups, nodes, meta, shards, .. } = cx;
         ClusterView {
@@ -71,7 +71,8 @@ impl<'a> ClusterView<'a> {
         self.shards.meta_members(self.meta, self.groups)
     }
 
-    /// A stream and its mirrors, the nearest to the client first; nothing if it has no mirror.
+    /// Returns a stream and its mirrors, nearest to the client first. The result is empty if the
+    /// stream has no mirror.
     fn alternates(&self, stream: &Asset, client: &Requester) -> Vec<Alternate> {
         let all = self.meta.assignments().streams(&stream.account).map(|found| &found.assignment);
         let related = all.filter(|other| other.stream.unsupported().is_none()).filter(|other| {
@@ -94,7 +95,7 @@ impl<'a> ClusterView<'a> {
         if alternates.len() > 1 { alternates } else { Vec::new() }
     }
 
-    /// The peers of an asset as this server sees them.
+    /// Returns the leader and the peers of an asset, as this server sees them.
     pub(crate) fn cluster_info(&self, asset: &Asset) -> ClusterInfo {
         let name = self.settings.cluster.clone();
         let running = self
@@ -128,8 +129,8 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    /// Info on the given peers of a RAFT group, sorted by name. Only a leader knows the others'
-    /// progress.
+    /// Returns info on the given peers of a RAFT group, sorted by name. Only a leader knows the
+    /// progress of the other peers.
     pub(crate) fn replica_infos(&self, id: GroupId, peers: &[PeerId]) -> Vec<ReplicaInfo> {
         let raft = self.groups.raft(id);
         let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
@@ -230,7 +231,7 @@ pub(crate) fn show_asset(
     }
 }
 
-/// A peer's name and online state, without its replication progress.
+/// Returns a peer's name and online state, without its replication progress.
 pub(crate) fn peer_info(peer: PeerId, nodes: &Nodes) -> ReplicaInfo {
     let name = nodes.name(peer);
     let offline = !nodes.is_online(peer);

@@ -1,7 +1,7 @@
 //! Log lines about RAFT groups, and about streams that gain or lose peers.
 //!
-//! Invariant: peers appear by their servers' names, and a stream that has lost its files with its
-//! only peer is an error.
+//! Invariant: peers are logged by their server names, and a stream that has lost its files together
+//! with its only peer is logged as an error.
 
 use crate::meta::Change;
 use crate::meta::assignment::StreamAssignment;
@@ -23,8 +23,8 @@ impl<'a> ClusterLog<'a> {
         ClusterLog { nodes, out }
     }
 
-    /// Logs the peers that committed changes add to streams and remove from them. Consumers follow
-    /// their streams.
+    /// Logs the peers that committed changes add to streams or remove from streams. Consumers are
+    /// not logged, because they follow their streams.
     pub(crate) fn peer_changes(self, changes: &[Change]) {
         let ClusterLog { nodes, out } = self;
         let without = |peers: &[PeerId], others: &[PeerId]| -> Vec<PeerId> {
@@ -53,8 +53,8 @@ impl<'a> ClusterLog<'a> {
         }
     }
 
-    /// Logs that `server` has started without the messages of a stream of which it has the only
-    /// replica.
+    /// Logs that `server`, which has the only replica of a stream, has started without the stream's
+    /// messages.
     pub(crate) fn recreated(self, stream: &StreamAssignment, server: &str) {
         let (level, why) = match stream.stream.config.storage {
             StorageType::File => (Level::Error, "its files are missing"),
@@ -67,7 +67,8 @@ impl<'a> ClusterLog<'a> {
         self.out.log(level, &text);
     }
 
-    /// Logs a notice of a group, which replicates `asset` unless it is the meta group.
+    /// Logs a notice from a group. `asset` is the group's stream or consumer, or `None` for the
+    /// meta group.
     pub(crate) fn notice(self, group: &str, asset: Option<&Asset>, notice: &Notice) {
         let ClusterLog { nodes, out } = self;
         let names = |peers: &[PeerId]| nodes.names(peers);

@@ -1,5 +1,5 @@
-//! What monitoring shows of the cluster: `meta_cluster`, `/raftz`, the peers in `/jsz`, and the
-//! streams that the metrics count as degraded.
+//! The cluster data for monitoring: `meta_cluster`, `/raftz`, the peers in `/jsz`, and the streams
+//! that the metrics count as degraded.
 //!
 //! Every report is this server's view. Only a group's leader knows the progress of the other
 //! members.
@@ -24,8 +24,8 @@ use jetstream::util::time::Timestamp;
 use serde::Serialize;
 use std::ops::Not;
 
-/// A follower counts as behind when it lacks this many entries, or lacks any and has been silent
-/// for this long. A busy follower always lacks a few.
+/// A follower counts as behind when it lacks this many entries, or when it lacks any entry and has
+/// been silent for this long. A busy follower always lacks a few entries.
 const BEHIND: (u64, Time) = (100, Time::from_secs(3));
 
 /// The meta group, as `meta_cluster` in `/jsz` and `meta` in `/varz` and `STATSZ`.
@@ -34,32 +34,32 @@ pub struct MetaReport {
     /// The name of this server's cluster.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// The name of the leader; empty without one.
+    /// The name of the leader; empty if there is no leader.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub leader: String,
     /// The peer id of the leader.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub peer: String,
-    /// The other members; without a leader, all members.
+    /// The other members, or all members if there is no leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<ReplicaInfo>,
     /// The number of members.
     pub cluster_size: u32,
     /// How many members must agree.
     pub quorum_needed: usize,
-    /// An operator has lowered the quorum.
+    /// Whether an operator has lowered the quorum.
     #[serde(skip_serializing_if = "Not::not")]
     pub rescue: bool,
-    /// API requests that wait. The engine answers in the turn in which it reads a request, unless
-    /// it has to load the account first.
+    /// The number of API requests that the meta shard's router is holding, for example until an
+    /// account has loaded. Other requests are answered in the turn in which they are read.
     pending: usize,
     pending_requests: usize,
     pending_infos: usize,
     snapshot: SnapshotReport,
-    /// This server is the leader.
+    /// Whether this server is the leader.
     #[serde(skip)]
     pub is_leader: bool,
-    /// The RAFT groups of this server, the meta group included.
+    /// The number of RAFT groups on this server, including the meta group.
     #[serde(skip)]
     pub ha_assets: usize,
 }
@@ -73,7 +73,8 @@ struct SnapshotReport {
 }
 
 impl MetaReport {
-    /// The form for `STATSZ`, in which a follower gives the name of the group and no replicas.
+    /// Converts the report to the form for `STATSZ`, in which a follower gives the name of the
+    /// group and no replicas.
     #[must_use]
     pub fn for_statsz(self) -> MetaReport {
         if self.is_leader {
@@ -83,14 +84,15 @@ impl MetaReport {
     }
 }
 
-/// This server's member of one RAFT group.
+/// The state of this server's member of one RAFT group.
 #[derive(Clone, Debug)]
 pub struct GroupReport {
     /// The name of the group.
     pub name: String,
-    /// The stream or consumer. The meta group has the system account and no stream.
+    /// The group's stream or consumer. For the meta group, this is the system account with an empty
+    /// stream name.
     pub asset: Asset,
-    /// The account in which the members talk to each other.
+    /// The account in which the members communicate.
     pub traffic_account: String,
     /// Whether the traffic account is the system account.
     pub in_system_account: bool,
@@ -102,13 +104,13 @@ pub struct GroupReport {
     pub size: u32,
     /// How many members must agree.
     pub quorum: usize,
-    /// The member never campaigns.
+    /// Whether the member is an observer, which never campaigns.
     pub observer: bool,
-    /// The member takes no entries until it has applied more.
+    /// Whether the member accepts no entries until it has applied more of its log.
     pub overrun: bool,
-    /// The member fetches entries, or its stream fetches messages.
+    /// Whether the member is fetching entries, or its stream is fetching messages.
     pub catching_up: bool,
-    /// The log may lack entries that the member has confirmed.
+    /// Whether the log may lack entries that the member has confirmed.
     pub damaged: bool,
     /// The last committed index.
     pub committed: u64,
@@ -116,21 +118,21 @@ pub struct GroupReport {
     pub applied: u64,
     /// The leader, if one is known.
     pub leader: Option<PeerId>,
-    /// Since when this server leads.
+    /// When this server became the leader; `None` if it does not lead.
     pub leader_since: Option<Timestamp>,
-    /// The member has known a leader since it started.
+    /// Whether the member has known a leader since it started.
     pub ever_had_leader: bool,
     /// The current term.
     pub term: u64,
-    /// The member's vote in that term.
+    /// The member's vote in the current term.
     pub vote: Option<PeerId>,
     /// The term of the last entry.
     pub last_term: u64,
     /// The index of the last entry.
     pub last_index: u64,
-    /// The store of the log, as of its last write.
+    /// The state of the log's store, as of the last write.
     pub log: StreamState,
-    /// The log cannot be written.
+    /// Whether the log has failed and cannot be written.
     pub log_failed: bool,
     /// The other members.
     pub peers: Vec<PeerReport>,
@@ -143,13 +145,13 @@ pub struct PeerReport {
     pub id: PeerId,
     /// The name of the member's server.
     pub name: String,
-    /// The peer's membership is committed.
+    /// Whether the peer's membership is committed.
     pub known: bool,
-    /// The member's server is reachable.
+    /// Whether the member's server is reachable.
     pub online: bool,
-    /// The committed entries that it lacks; only a leader knows.
+    /// The number of committed entries that the member lacks; `None` unless this server leads.
     pub lag: Option<u64>,
-    /// The time since its last message. A follower hears only from its leader.
+    /// The time since the member's last message, if known. A follower hears only from its leader.
     pub silence: Option<Time>,
 }
 
@@ -162,42 +164,45 @@ pub struct DegradedStream {
     pub name: String,
     /// The configured number of replicas.
     pub replicas: usize,
-    /// The name of its leader, if this server has a replica and knows one.
+    /// The name of the stream's leader; empty unless this server has a replica and knows the
+    /// leader.
     pub leader: String,
-    /// The stream takes no messages: it has no leader, or too few of its servers are online to have
-    /// one.
+    /// Whether the stream accepts no messages, because it has no leader or too few of its servers
+    /// are online to elect a leader.
     pub unavailable: bool,
-    /// The names of its servers that are offline.
+    /// The names of the stream's servers that are offline.
     pub offline: Vec<String>,
-    /// The names of its servers that are catching up.
+    /// The names of the stream's servers that are catching up.
     pub behind: Vec<String>,
-    /// Replicas for which no server was found.
+    /// The number of replicas for which no server was found.
     pub unplaced: usize,
 }
 
 impl ServerShard {
-    /// The meta group; `None` on any shard but the meta shard.
+    /// Returns the report on the meta group, or `None` on a shard other than the meta shard.
     pub fn meta_report(&self, now: Timestamp) -> Option<MetaReport> {
         let cluster = self.meta_shard()?;
         Some(cluster.view(&self.engine, now).meta_report(cluster.state.router.waiting()))
     }
 
-    /// The assignments of the whole cluster, the known servers, and the members of the meta group;
-    /// `None` on any shard but the meta shard. The assignments are shared, not copied.
+    /// Returns the assignments of the whole cluster, the known servers, and the members of the meta
+    /// group. Returns `None` on a shard other than the meta shard. The assignments are shared, not
+    /// copied.
     pub fn meta_state(&self) -> Option<(Assignments, Nodes, Vec<PeerId>)> {
         let Services { meta, nodes, groups, shards, .. } = &self.meta_shard()?.services;
         let members = shards.meta_members(meta, groups).to_vec();
         Some((meta.assignments().clone(), nodes.clone(), members))
     }
 
-    /// A value that is cheap to compute and changes with the main figures of
-    /// [`ServerShard::meta_report`].
+    /// Returns a value that is cheap to compute and changes with the main figures of
+    /// [`ServerShard::meta_report`]. Returns `None` on a shard other than the meta shard.
     pub fn meta_fingerprint(&self) -> Option<(Option<PeerId>, bool, usize)> {
         let Services { meta, shards, .. } = &self.meta_shard()?.services;
         Some((meta.leader(), meta.leads(), shards.shared().ha_assets()))
     }
 
-    /// How many streams and consumers this shard leads. It leads all that are not replicated.
+    /// Returns the numbers of streams and of consumers that this shard leads. Unreplicated streams
+    /// and consumers count as led.
     pub fn leader_counts(&self) -> (usize, usize) {
         let totals = self.engine.totals();
         let Some(cluster) = self.cluster.as_deref() else {
@@ -207,9 +212,9 @@ impl ServerShard {
         (totals.streams.saturating_sub(streams), totals.consumers.saturating_sub(consumers))
     }
 
-    /// Adds to the details of an account the requests that other servers answered, the peers of
-    /// each stream and consumer, and with `raft` the names of their groups. A single server adds
-    /// nothing.
+    /// Adds cluster data to an account's details: the API requests that other servers answered, the
+    /// peers of each stream and consumer and, if `raft` is set, the names of their groups. A
+    /// standalone server adds nothing.
     pub fn add_cluster_details(&self, account: &mut AccountDetail, raft: bool, now: Timestamp) {
         let Some(cluster) = self.cluster.as_deref() else { return };
         let view = cluster.view(&self.engine, now);
@@ -221,8 +226,8 @@ impl ServerShard {
         }
     }
 
-    /// This shard's RAFT groups that `is_wanted` accepts by asset and group name; `None` on a
-    /// single server.
+    /// Returns reports on this shard's RAFT groups that `is_wanted` accepts by asset and group
+    /// name. Returns `None` on a standalone server.
     pub fn group_reports(
         &self,
         mut is_wanted: impl FnMut(&Asset, &str) -> bool,
@@ -239,8 +244,8 @@ impl ServerShard {
         Some(wanted.filter_map(|(id, asset, name)| view.group_report(id, asset, name)).collect())
     }
 
-    /// The streams whose replicas are behind or missing, on whichever servers, as far as they hash
-    /// to this shard.
+    /// Returns the streams that hash to this shard and have lagging or missing replicas on any
+    /// server.
     pub fn degraded_streams(&self, now: Timestamp) -> Vec<DegradedStream> {
         let Some(cluster) = self.cluster.as_deref() else { return Vec::new() };
         let view = cluster.view(&self.engine, now);
@@ -252,7 +257,7 @@ impl ServerShard {
 }
 
 impl ClusterView<'_> {
-    /// The peers of a group whose servers are not reachable.
+    /// Returns the peers of a group whose servers are offline.
     pub(crate) fn offline_peers(&self, group: &Group) -> Vec<PeerId> {
         group.peers.iter().copied().filter(|peer| !self.nodes.is_online(*peer)).collect()
     }
@@ -417,7 +422,8 @@ impl ClusterView<'_> {
         })
     }
 
-    /// The members of a stream's group that this server knows to be behind, itself included.
+    /// Returns the members of a stream's group that this server knows to be behind, including this
+    /// server.
     fn peers_behind(&self, id: GroupId, raft: &Raft) -> Vec<PeerId> {
         // A leader also keeps the progress of peers that have left the group.
         let members =

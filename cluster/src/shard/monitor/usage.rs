@@ -1,12 +1,14 @@
-//! An account's usage across all servers: each server publishes its own share.
+//! Tracks an account's usage across all servers. Each server publishes its own share in this
+//! format:
 //!
 //! ```text
 //! memory u64 | storage u64 | API total u64 | API errors u64 | further tiers u32 | name length u64 | name
 //! further tiers: memory u64 | storage u64 | name length u64 | name                        (little-endian)
 //! ```
 //!
-//! Invariant: only the usage of members of the meta group counts. Bytes count while their server
-//! repeats them, or is offline with streams that may hold them.
+//! Invariant: only the usage of meta group members counts. A server's bytes count while the server
+//! keeps publishing them, or while the server is offline and is assigned streams that may hold the
+//! bytes.
 
 use crate::meta::group::peer_of;
 use crate::raft::Time;
@@ -18,12 +20,12 @@ use jetstream::shard::accounts::usage::{LocalUsage, TierBytes};
 use jetstream::shard::{Level, Shard};
 use std::collections::BTreeMap;
 
-/// Followed by the account and the peer id of the sender.
+/// The prefix of the usage subjects. The account and the sender's peer id follow the prefix.
 pub(crate) const PREFIX: &str = "$JSC.ARU.";
 /// How often unchanged usage is published again, for servers that missed it.
 const REPEAT: Time = Time::from_secs(5);
-/// A server that is online and does not mention an account for this long holds nothing of it. After
-/// a restart it cannot know what it has published before.
+/// An online server that does not publish an account's usage for this long is assumed to store
+/// nothing for the account. After a restart, a server cannot know what it published before.
 const VALID_FOR: Time = Time::from_secs(15);
 
 /// What another server has published for an account.
@@ -35,7 +37,7 @@ struct Share {
 /// The shares of one account.
 type Shares = BTreeMap<PeerId, Share>;
 
-/// The usage of accounts.
+/// The usage of each account, as published by this server and by the other servers.
 #[derive(Default)]
 pub(crate) struct Usage {
     /// What this server published last.
@@ -46,7 +48,8 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// The number of API responses sent by other servers, and how many were errors.
+    /// Returns the number of API responses that other servers have sent for an account, and how
+    /// many of the responses were errors.
     pub(crate) fn remote_api_counts(&self, account: &str) -> (u64, u64) {
         let all = self.remote.get(account).into_iter().flat_map(BTreeMap::values);
         all.fold((0, 0), |(total, errors): (u64, u64), Share { usage, .. }| {
@@ -68,7 +71,8 @@ impl Usage {
         }
     }
 
-    /// Publishes this server's usage where it has changed, and all of it from time to time.
+    /// Publishes this server's usage for the accounts whose usage has changed, and periodically for
+    /// all accounts.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         let repeats = self.repeat_at <= cx.time;
         if repeats {
@@ -76,7 +80,8 @@ impl Usage {
             self.expire(cx);
         }
 
-        // A Go server charges what this one published before its restart until it hears of zero.
+        // A Go server keeps charging the usage that this server published before a restart until it
+        // receives a zero.
         let is_recovering = cx.meta.assignments().is_recovering();
         let may_be_charged = |account: &str| {
             self.published.contains_key(account)
@@ -122,7 +127,7 @@ impl Usage {
         }
     }
 
-    /// Records another server's usage. `source` is what follows [`PREFIX`] in the subject.
+    /// Records another server's usage. `source` is the part of the subject after [`PREFIX`].
     pub(crate) fn received(&mut self, source: &str, payload: &[u8], cx: &mut ClusterContext<'_>) {
         let Some((account, peer)) = source.rsplit_once('.') else { return };
         let Some(peer) = peer_of(peer).filter(|peer| *peer != cx.own) else { return };
