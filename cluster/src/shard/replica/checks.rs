@@ -2,16 +2,18 @@
 //!
 //! - A replica answers direct gets only while it is current, and feeds consumers only while it is
 //!   consistent.
-//! - A replica that is elected but cannot serve hands the leadership on. It is no observer: its log
-//!   may be the only one that can win, and as the leader it passes that log to a member that has
-//!   the messages.
-//! - A replica that failed for a full disk tries again.
+//! - A replica that is elected but cannot serve transfers the leadership. Such a replica does not
+//!   become an observer, because its log may be the only log that can win an election. As the
+//!   leader, the replica passes its log to a member that has the messages.
+//! - A replica that failed because the disk was full tries again.
 //!
-//! Busy and troubled replicas are checked four times a second, idle ones once: a server may have
-//! thousands. Quiescent consumers are checked only when something has happened to them or their
-//! stream. Quiescent streams stay in the sweep, because their stores can fail without an entry.
+//! Busy and troubled replicas are checked four times a second. Idle replicas are checked once a
+//! second, in a *sweep*, because a server may have thousands. Quiescent consumers are checked only
+//! when something has happened to them or to their stream. Quiescent streams stay in the sweep,
+//! because their stores can fail without any new entry.
 //!
-//! Invariant: a check or a sweep reaches all its replicas before the next one of its kind begins.
+//! Invariant: a check or a sweep reaches all its replicas before the next check or sweep of the
+//! same kind begins.
 
 use super::consumers::{BEHIND_FOR, ConsumerReplica};
 use super::streams::read_failure;
@@ -26,10 +28,11 @@ use std::collections::{BTreeSet, VecDeque};
 const INTERVAL: Time = Time::from_millis(250);
 /// How often all replicas are checked.
 const SWEEP_INTERVAL: Time = Time::from_secs(1);
-/// The quiescent consumers of a stream that is behind are checked after so many sweeps. After a
-/// start, that may be all.
+/// The quiescent consumers of a lagging stream are checked once in this many sweeps. After startup,
+/// every stream may be lagging.
 const SWEEPS_PER_CONSUMER_CHECK: u64 = 4;
-/// The maximum number of replicas that a sweep, or a check of the busy ones, visits in one turn.
+/// The maximum number of replicas that a sweep, or a check of the busy replicas, visits in one
+/// turn.
 const MAX_SWEPT_PER_TURN: usize = 256;
 
 /// Which replicas are checked next.
@@ -45,7 +48,7 @@ pub(super) struct CheckSchedule {
     unswept: VecDeque<GroupId>,
     /// Counts the sweeps, to spread the snapshots of idle groups over them.
     sweeps: u64,
-    /// The next sweep also visits the quiescent consumers.
+    /// Whether the next sweep also visits the quiescent consumers.
     includes_quiescent: bool,
 }
 
@@ -55,7 +58,7 @@ impl CheckSchedule {
         self.watched.insert(id);
     }
 
-    /// Has a replica checked in the next turn.
+    /// Schedules a replica to be checked in the next turn.
     pub(super) fn check_now(&mut self, id: GroupId) {
         self.unchecked.insert(id);
     }
@@ -72,8 +75,8 @@ impl CheckSchedule {
         }
     }
 
-    /// If a check is due, schedules the next one and returns whether this one is a sweep of all
-    /// replicas.
+    /// Returns `None` if no check is due. Otherwise schedules the next check, and returns whether
+    /// the due check is a sweep of all replicas.
     fn take_due(&mut self, now: Time) -> Option<bool> {
         if now < self.check_due {
             return None;
@@ -82,19 +85,19 @@ impl CheckSchedule {
         Some(self.sweep_due <= now && self.unswept.is_empty())
     }
 
-    /// Begins to check the watched replicas and the `active` ones.
+    /// Begins to check the watched replicas and the `active` replicas.
     fn begin_check(&mut self, active: BTreeSet<GroupId>) {
         let watched = std::mem::replace(&mut self.watched, active);
         if self.unchecked.is_empty() {
             self.unchecked.extend(watched.union(&self.watched));
         } else {
-            // The last check is not over. Starting again would keep it from the groups with high
-            // ids.
+            // The previous check is not finished. Starting again would keep the check from ever
+            // reaching the groups with high ids.
             self.watched.extend(watched);
         }
     }
 
-    /// Begins to check `all` replicas, the watched ones and the `active` ones.
+    /// Begins a sweep of the replicas in `all`, the watched replicas and the `active` replicas.
     fn begin_sweep(&mut self, active: BTreeSet<GroupId>, mut all: BTreeSet<GroupId>, now: Time) {
         all.extend(self.watched.union(&active));
         self.watched = active;
@@ -105,7 +108,7 @@ impl CheckSchedule {
 }
 
 impl Replicas {
-    /// Does the checks that are due. For `is_settling` see [`trusts_assignments`].
+    /// Runs the checks that are due. For `is_settling`, see [`trusts_assignments`].
     pub(crate) fn check(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         for id in cx.work.pulls.due(cx.time) {
             if let Some(replica) = self.consumers.get_mut(&id) {
@@ -161,7 +164,7 @@ impl Replicas {
         }
     }
 
-    /// Wakes the next groups that have no leader, have lost a partner or disagree with it.
+    /// Wakes the next groups that have no leader, have lost a partner, or disagree with a partner.
     fn wake_suspects(&self, cx: &mut ClusterContext<'_>) {
         cx.work.wakeups.extend(cx.groups.take_suspects());
         cx.work.wakeups.set_backlog(cx.groups.work().has_backlog());
@@ -175,7 +178,7 @@ impl Replicas {
         }
     }
 
-    /// Checks the next busy or troubled replicas, and goes on with a sweep.
+    /// Checks the next busy or troubled replicas, and continues any sweep in progress.
     fn check_step(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         for _ in 0..MAX_SWEPT_PER_TURN {
             let Some(id) = cx.work.checks.unchecked.pop_first() else { break };
@@ -201,8 +204,8 @@ impl Replicas {
             if turn.is_multiple_of(SWEEPS_PER_CONSUMER_CHECK)
                 && self.stream(id).is_some_and(|it| it.is_behind(Time::ZERO, BEHIND_FOR, cx))
             {
-                // Unused ones stay where they are: thousands of transfers would hold up the
-                // stream's recovery.
+                // Unused consumers keep their leaders, because thousands of transfers would delay
+                // the stream's recovery.
                 let now = cx.time;
                 self.watch_consumers(id, |it| it.leads() && it.has_clients(now), cx);
             }
@@ -232,8 +235,8 @@ impl Replicas {
             if !replica.check(is_settling, cx) {
                 cx.work.checks.watch(id);
             } else if !cx.work.checks.watched.contains(&id) {
-                // It is left out of the checks before the next sweep, and counts as having passed
-                // them.
+                // The replica is skipped until the next sweep, and counts as having passed the
+                // checks in between.
                 let last_check = cx.work.checks.sweep_due.saturating_sub(INTERVAL);
                 replica.extend_current(last_check.max(cx.time));
             }
@@ -264,13 +267,14 @@ impl Replicas {
         }
     }
 
-    /// Whether clients wait for a work queue's replica to remove their jobs.
+    /// Returns whether clients are waiting for a work queue's replica to remove the messages that
+    /// they acknowledged.
     pub(crate) fn holds_confirmations(&self, engine: &Shard) -> bool {
         let mut streams = self.streams.values().filter_map(|it| engine.stream(it.stream()));
         streams.any(|stream| stream.holds_confirmations())
     }
 
-    /// Whether [`Replicas::review_streams`] has something to do.
+    /// Returns whether [`Replicas::review_streams`] has something to do.
     pub(crate) fn can_review(&self, work: &Worklists, engine: &Shard) -> bool {
         let is_ready =
             |id| self.streams.get(id).is_none_or(|replica| engine.can_apply(replica.stream()));
@@ -292,15 +296,16 @@ impl Replicas {
         }
     }
 
-    /// Has the streams that this shard leads checked in the next turn.
+    /// Schedules the streams that this shard leads to be checked in the next turn.
     pub(crate) fn check_led_streams(&self, cx: &mut ClusterContext<'_>) {
         let led = self.streams.iter().filter(|(_, replica)| replica.leads());
         cx.work.checks.unchecked.extend(led.map(|(id, _)| *id));
     }
 }
 
-/// Whether this shard has carried out every assignment that a client may have been told of.
-/// `is_settling`: it is looking for orphans, or changing which groups it may lead.
+/// Returns whether this shard has carried out every assignment that a client may know about.
+/// `is_settling` means that the shard is looking for orphans, or is changing which groups it may
+/// lead.
 pub(super) fn trusts_assignments(is_settling: bool, cx: &ClusterContext<'_>) -> bool {
     cx.shards.view().is_current
         && !cx.meta.assignments().is_recovering()

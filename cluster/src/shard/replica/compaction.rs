@@ -1,10 +1,11 @@
 //! Snapshots that replace the logs of streams and consumers.
 //!
-//! The log is what makes a replica durable. A stream's snapshot has only counts and deleted
-//! sequences, so the stream's store is synced before the snapshot replaces the log. A consumer's
-//! snapshot has its whole state.
+//! The log makes a replica durable. A stream's snapshot holds only counts and deleted sequences, so
+//! the stream's store is synced before the snapshot replaces the log. A consumer's snapshot holds
+//! the consumer's whole state.
 //!
-//! Invariant: no snapshot of a stream is installed before a sync that began after it has succeeded.
+//! Invariant: a stream's snapshot is installed only after a successful sync that began after the
+//! snapshot was taken.
 
 use crate::raft::Time;
 use crate::raft::types::Index;
@@ -12,22 +13,24 @@ use crate::shard::ClusterContext;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 
-/// A stream's log may take this fraction of the free disk space. Any number of logs then leave some
-/// space free.
+/// A stream's log may use the free disk space divided by this number. Any number of logs then leave
+/// some space free.
 const FREE_SPACE_SHARES: u64 = 8;
-/// Lack of space causes no snapshot of a shorter log, because each snapshot syncs the store.
+/// Low disk space triggers no snapshot for a log smaller than this, because each snapshot syncs the
+/// store.
 const MIN_STREAM_BYTES: usize = 1 << 20;
 
-/// When snapshots replace logs.
+/// The thresholds at which snapshots replace the logs of streams and consumers.
 #[derive(Clone, Copy, Debug)]
 pub struct Compaction {
-    /// Entries of a stream's log.
+    /// The number of entries in a stream's log that triggers a snapshot.
     pub stream_entries: u64,
-    /// Bytes of a stream's log on disk, uncompressed; a quarter of it for a log in memory.
+    /// The uncompressed size of a stream's log on disk that triggers a snapshot. For a log in
+    /// memory, the threshold is a quarter of this size.
     pub stream_bytes: usize,
-    /// Operations in a consumer's log.
+    /// The number of operations in a consumer's log that triggers a snapshot.
     pub consumer_operations: usize,
-    /// How often every log that has entries is replaced, however short it is.
+    /// How often every log that has entries is replaced by a snapshot, regardless of its length.
     pub interval: Time,
 }
 
@@ -43,7 +46,7 @@ impl Default for Compaction {
 }
 
 impl Compaction {
-    /// Whether a stream's log of so many entries and bytes is due for a snapshot.
+    /// Returns whether a stream's log with the given entries and bytes is due for a snapshot.
     pub(super) fn is_stream_log_long(
         self,
         entries: Option<u64>,
@@ -55,13 +58,13 @@ impl Compaction {
     }
 }
 
-/// Whether a stream's log of so many bytes takes too much of the free disk space.
+/// Returns whether a stream's log of size `bytes` uses too much of the free disk space.
 pub(super) fn crowds_disk(bytes: usize, cx: &ClusterContext<'_>) -> bool {
     let free = cx.shards.shared().free_disk_bytes.load(Ordering::Relaxed);
     bytes >= MIN_STREAM_BYTES && bytes as u64 >= free / FREE_SPACE_SHARES
 }
 
-/// The snapshot of a stream that waits for the sync of its store, with its last entry.
+/// A stream's snapshot that is waiting for the sync of the store, with the index of its last entry.
 #[derive(Default)]
 pub(super) struct PendingSnapshot(Option<(Index, Bytes)>);
 

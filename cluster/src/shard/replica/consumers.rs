@@ -1,9 +1,10 @@
 //! Replicated consumers.
 //!
-//! Each has its own RAFT group. The group's leader delivers from its local replica of the stream.
+//! Each replicated consumer has its own RAFT group. The group's leader delivers from its local
+//! replica of the stream.
 //!
-//! Invariant: a replica delivers only while it leads, and begins only when its stream's replica can
-//! be read.
+//! Invariant: a replica delivers only while it leads, and begins to deliver only when its stream's
+//! replica can be read.
 
 use super::propose::propose_all;
 use super::pull_requests::{self, MAX_KEPT, QUIET_AFTER};
@@ -29,29 +30,32 @@ use std::sync::Arc;
 
 /// How long a consumer's leader keeps leading while its replica of the stream is not current.
 pub(super) const BEHIND_FOR: Time = Time::from_secs(10);
-/// How long a leader waits for pending messages that a current stream replica lacks. They never
-/// come if all replicas have lost them. It waits no longer for a work queue's ReadIndex round.
+/// How long a leader waits for pending messages that a current stream replica lacks. The messages
+/// never arrive if all replicas have lost them. The same limit applies to the wait for a work
+/// queue's ReadIndex round.
 const MAX_PENDING_WAIT: Time = Time::from_secs(10);
 
 /// A consumer counts as in use for this long after its creation, an operation, or a pull request
 /// that had to wait.
 const IN_USE_FOR: Time = Time::from_secs(60);
-/// The operations for which a quiescent consumer takes a snapshot. Fewer are replayed sooner than
-/// one is written.
+/// The number of operations at which a quiescent consumer takes a snapshot. Replaying fewer
+/// operations is faster than writing a snapshot.
 const QUIESCENT_OPERATIONS: usize = 64;
 
-/// How long a leader that hands over waits for the commit of its last proposals.
+/// How long a leader that transfers its leadership waits for its last proposals to be committed.
 const MAX_DRAIN: Time = Time::from_secs(1);
 
-/// A leader that must give up twice within this time assumes that its successor could not serve.
+/// A leader that must give up its leadership twice within this time assumes that its successor
+/// could not serve either.
 const GIVES_UP_AGAIN_WITHIN: Time = Time::from_secs(120);
-/// A leader that has given up so often in a row assumes that no replica can serve.
+/// A leader that has given up this many times in a row assumes that no replica can serve.
 const QUICK_GIVE_UPS: u8 = 16;
-/// The time between its further hand-overs. Only those find a replica that has recovered.
+/// The time between further leadership transfers after `QUICK_GIVE_UPS` is reached. Only such
+/// transfers find a replica that has recovered.
 const GIVE_UP_INTERVAL: Time = Time::from_secs(5);
 
-/// A step-down that waits for the commit of the leader's last proposals. The successor would commit
-/// them too, but never send their deliveries and confirmations.
+/// A step-down that waits until the leader's last proposals are committed. The successor would
+/// commit the proposals too, but would never send their deliveries and confirmations.
 struct Draining {
     successor: Option<PeerId>,
     until: Time,
@@ -73,31 +77,32 @@ pub(crate) struct ConsumerReplica {
     failure: Option<String>,
     /// When this server was last elected.
     elected_at: Time,
-    /// This server leads, and has started delivering because its stream replica was ready.
+    /// Whether this server leads and has started delivering, because its stream replica was ready.
     delivers: bool,
     draining: Option<Draining>,
-    /// When this server last handed over because it could not serve.
+    /// When this server last transferred the leadership because it could not serve.
     gave_up_at: Option<Time>,
-    /// How often in a row it has done so.
+    /// How many times in a row this server has transferred the leadership for that reason.
     give_ups: u8,
-    /// The entries that this replica has proposed.
+    /// Tracks whether this replica is proposing a steady flow of entries.
     flow: Flow,
-    /// The pull requests that the leader holds.
+    /// A follower's copy of the pull requests that the leader holds.
     requests: Vec<OpenPull>,
     /// When a pull request last had to wait here since the election.
     pulled_at: Option<Time>,
-    /// When it was last in use; see [`IN_USE_FOR`].
+    /// When the consumer was last in use; see [`IN_USE_FOR`].
     used_at: Option<Time>,
-    /// The last entry that the log had when it was opened. A replay is no use.
+    /// The last entry that the log had when it was opened. Replaying entries up to this index does
+    /// not count as use.
     replays_until: Index,
     is_push: bool,
     /// The term of the last operations that were applied.
     applied_term: Option<Term>,
     /// Operations applied since the last snapshot.
     operations: usize,
-    /// The last entry in the snapshot that a job encodes.
+    /// The last entry in the snapshot that a job is encoding.
     encoding: Option<Index>,
-    /// The mark of the job that decodes a snapshot. Later entries wait for it.
+    /// The id of the job that is decoding a snapshot. Later entries wait for the job.
     decoding: Option<JobId>,
 }
 
@@ -124,7 +129,7 @@ impl ConsumerReplica {
         }
     }
 
-    /// The consumer's id in the engine.
+    /// Returns the consumer's id in the engine.
     pub(crate) fn consumer(&self) -> ConsumerId {
         self.consumer
     }
@@ -133,35 +138,36 @@ impl ConsumerReplica {
         &self.account
     }
 
-    /// The name of the replica's RAFT group.
+    /// Returns the name of the replica's RAFT group.
     pub(crate) fn group(&self) -> &str {
         &self.group
     }
 
-    /// Whether this server leads, and has applied its whole log.
+    /// Returns whether this server leads, and has applied its whole log.
     pub(crate) fn leads(&self) -> bool {
         self.leads.is_some()
     }
 
-    /// Whether this replica leads, and has started delivering.
+    /// Returns whether this replica leads, and has started delivering.
     pub(crate) fn delivers(&self) -> bool {
         self.delivers
     }
 
-    /// The error that stopped this replica from applying entries.
+    /// Returns the error that stopped this replica from applying entries, if any.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
-    /// Whether a client may be waiting for this consumer.
+    /// Returns whether a client may be waiting for this consumer.
     pub(super) fn has_clients(&self, now: Time) -> bool {
         self.is_push
             || !self.requests.is_empty()
             || self.used_at.is_some_and(|at| now < at + IN_USE_FOR)
     }
 
-    /// Records that a client waits for a leader, so that the election comes before those of unused
-    /// consumers. This server need not have noticed the loss of the leader yet.
+    /// Records that a client is waiting for a leader, so that this consumer's election comes before
+    /// the elections of unused consumers. This server may not have noticed the loss of the leader
+    /// yet.
     pub(super) fn hurry_election(&mut self, cx: &mut ClusterContext<'_>) {
         if !self.has_clients(cx.time) {
             cx.work.wakeups.extend(vec![(self.id, Suspicion::Orphaned)]);
@@ -169,19 +175,20 @@ impl ConsumerReplica {
         self.used_at = Some(cx.time);
     }
 
-    /// Panics if a replica delivers without leading. Two servers would then hand out the same jobs.
+    /// Panics if a replica delivers without leading. Two servers would then deliver the same
+    /// messages.
     pub(super) fn check_invariants(&self, engine: &Shard) {
         let has_consumer = engine.consumer(self.consumer).is_some();
         assert!(has_consumer, "{} has no consumer", self.label);
         assert!(self.leads() || !self.delivers, "{} delivers as a follower", self.label);
     }
 
-    /// Whether the next record can be applied.
+    /// Returns whether the next record can be applied.
     pub(super) fn can_apply(&self) -> bool {
         self.decoding.is_none()
     }
 
-    /// Handles an event of the consumer's group. `stream` is the group of its stream.
+    /// Handles an event of the consumer's group. `stream` is the group of the consumer's stream.
     pub(super) fn on_event(
         &mut self,
         event: GroupEvent,
@@ -228,8 +235,8 @@ impl ConsumerReplica {
         }
     }
 
-    /// Lets an elected leader deliver once the local stream replica is readable: a consumer treats
-    /// a missing message as deleted.
+    /// Lets an elected leader deliver as soon as the local stream replica is readable. Delivering
+    /// earlier is unsafe, because a consumer treats a missing message as deleted.
     fn start_delivering(&mut self, group: Option<GroupId>, cx: &mut ClusterContext<'_>) {
         let id = self.consumer;
         let Some(stream) = cx.engine.entry(id).map(StreamEntry::id) else { return };
@@ -248,8 +255,8 @@ impl ConsumerReplica {
 
         let needs_read = |entry: &&ConsumerEntry| {
             let is_new = !entry.has_start();
-            // A replica that has applied nothing since the consumer's creation may still have jobs
-            // that an earlier consumer has confirmed.
+            // A stream replica that has applied nothing since the consumer's creation may still
+            // hold messages whose acknowledgements an earlier consumer has confirmed.
             let may_repeat_jobs = cx.engine.stream(stream).is_some_and(|it| {
                 it.confirms_removals()
                     && (is_new || it.may_precede(it.state().last_time, entry.created()))
@@ -278,7 +285,8 @@ impl ConsumerReplica {
         cx.with_stream(id, |it, cx| it.end_requests(id, requests, "", cx));
     }
 
-    /// Returns whether the snapshot is restored; a large one is when a job has decoded it.
+    /// Restores the consumer's state from a snapshot. Returns `false` if the snapshot is large, in
+    /// which case it is restored after a job has decoded it.
     fn restore(&mut self, state: &Bytes, cx: &mut ClusterContext<'_>) -> bool {
         if DecodedState::is_large(state) {
             let mark = cx.engine_context().spawn_decode(&self.account, state.clone());
@@ -299,7 +307,8 @@ impl ConsumerReplica {
         }
     }
 
-    /// Stops the replica for good. After an error of the disk, a restart brings it back.
+    /// Stops the replica permanently after a store error. If the cause was a disk error, a restart
+    /// brings the replica back.
     pub(crate) fn store_failed(&mut self, error: &StoreError, cx: &mut ClusterContext<'_>) {
         self.fail(error.to_string(), cx);
         if error.is_io() {
@@ -314,7 +323,8 @@ impl ConsumerReplica {
         cx.step_down(self.id, None);
     }
 
-    /// Applies an entry to a consumer. False if a job finishes that.
+    /// Applies a committed record to the consumer. Returns `false` if a job must finish applying
+    /// the record.
     pub(super) fn apply(&mut self, record: &Arc<Record>, cx: &mut ClusterContext<'_>) -> bool {
         if self.failure.is_some() {
             return true;
@@ -361,7 +371,7 @@ impl ConsumerReplica {
         if !ops.is_empty() && record.entry.position().index > self.replays_until {
             self.used_at = Some(cx.time);
         }
-        // A pin holds only for the next leader: a Go server replaces it without a word.
+        // A pin is valid only for the next leader, because a Go server replaces the pin silently.
         let term = record.entry.position().term;
         if !ops.is_empty()
             && self.applied_term.replace(term) != Some(term)
@@ -381,8 +391,8 @@ impl ConsumerReplica {
         true
     }
 
-    /// Adopts the snapshot that a job has decoded, unless a newer one has come. Returns whether it
-    /// did.
+    /// Adopts the snapshot that a job has decoded, unless a newer snapshot has arrived. Returns
+    /// whether the snapshot was adopted.
     pub(super) fn decoded(
         &mut self,
         mark: JobId,
@@ -404,7 +414,8 @@ impl ConsumerReplica {
         }
     }
 
-    /// Whether a snapshot that nobody waits for is worth writing.
+    /// Returns whether an optional snapshot is worth writing, which it is not for a quiescent
+    /// consumer with a short log.
     pub(super) fn is_worth_compacting(&self, cx: &ClusterContext<'_>) -> bool {
         self.operations >= QUIESCENT_OPERATIONS
             || !cx.groups.raft(self.id).is_some_and(|raft| raft.is_quiescent())
@@ -442,8 +453,8 @@ impl ConsumerReplica {
     pub(super) fn propose(&mut self, cx: &mut ClusterContext<'_>) {
         cx.work.proposers.stop_lingering(self.consumer.into());
         let id = self.consumer;
-        // A follower may lead the stream. It then removes the acknowledged messages, and its
-        // backups must have the confirmed acknowledgements.
+        // A follower may lead the stream. That follower then removes the acknowledged messages, and
+        // its backups must include the confirmed acknowledgements.
         let followers_can_wait = cx.engine.entry(id).is_some_and(|it| it.proposals_can_wait(id))
             || cx.engine.consumer(id).is_some_and(ConsumerEntry::proposes_only_deliveries);
         // A Go server forgets the acknowledgements of a deleted consumer, and may lead next.
@@ -459,7 +470,8 @@ impl ConsumerReplica {
                 let entries =
                     encoded.into_iter().map(|data| Entry { kind: EntryKind::Normal, data });
                 cx.with_raft(self.id, |raft, time, effects| {
-                    // A refusal means that the leadership has ended. The event for that follows.
+                    // A refusal means that the leadership has ended, and the corresponding event
+                    // follows.
                     let _refused = raft.propose_quietly(term, entries, time, effects);
                 });
             }
@@ -467,7 +479,8 @@ impl ConsumerReplica {
         }
     }
 
-    /// Steps down in good order: takes no further work, and first finishes what it has begun.
+    /// Begins a graceful leadership transfer. The leader accepts no new work, and steps down after
+    /// it has finished the work in progress.
     pub(super) fn hand_over(&mut self, successor: Option<PeerId>, cx: &mut ClusterContext<'_>) {
         if !self.delivers {
             return cx.step_down(self.id, successor);
@@ -481,7 +494,7 @@ impl ConsumerReplica {
         self.resume_hand_over(cx);
     }
 
-    /// Steps down if a hand-over has nothing left to wait for, or has waited too long.
+    /// Steps down if a leadership transfer has nothing left to wait for, or has waited too long.
     pub(super) fn resume_hand_over(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(draining) = &self.draining else { return };
         let is_drained = cx.engine.consumer(self.consumer).is_none_or(ConsumerEntry::is_drained);
@@ -490,12 +503,13 @@ impl ConsumerReplica {
         }
     }
 
-    /// Steps down now, if a hand-over is under way.
+    /// Steps down now if a leadership transfer is in progress.
     pub(super) fn end_hand_over(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(Draining { successor, .. }) = self.draining.take() else { return };
         cx.work.draining.remove(&self.id);
         if cx.out.has_stalled_disk() {
-            // This shard may hang before it has ended the requests, so the successor does so too.
+            // This shard may hang before it has ended the pull requests, so let the successor end
+            // them too.
             self.send_requests(cx);
         } else {
             pull_requests::send(self.id, &self.group, &[], cx);
@@ -503,9 +517,10 @@ impl ConsumerReplica {
         cx.step_down(self.id, successor);
     }
 
-    /// Has the followers learn of pull requests that have just arrived; see [`QUIET_AFTER`].
+    /// Tells the followers about pull requests that have just arrived; see [`QUIET_AFTER`].
     pub(super) fn share_new_requests(&mut self, cx: &mut ClusterContext<'_>) {
-        // The regular list follows in any case: a former leader's last one may arrive after ours.
+        // Always schedule the regular list, because a former leader's last list may arrive after
+        // ours.
         cx.work.pulls.record(self.id, cx.time);
         if !cx.engine.consumer(self.consumer).is_some_and(ConsumerEntry::has_waiting_requests) {
             return;
@@ -518,7 +533,7 @@ impl ConsumerReplica {
         }
     }
 
-    /// Tells the followers which pull requests wait, if this replica delivers.
+    /// Tells the followers which pull requests are waiting, if this replica delivers.
     pub(super) fn send_requests(&mut self, cx: &mut ClusterContext<'_>) {
         if let Some(entry) = cx.engine.consumer(self.consumer).filter(|_| self.delivers) {
             self.used_at = Some(cx.time);
@@ -536,8 +551,9 @@ impl ConsumerReplica {
         self.requests = requests;
     }
 
-    /// Returns whether the replica follows, or leads and is able to. `stream` is its stream's
-    /// replica.
+    /// Runs the periodic check. Returns `true` if the replica is a follower, or is a leader that
+    /// can serve; `false` means that the replica must be checked again soon. `stream` is the local
+    /// replica of the consumer's stream.
     pub(super) fn check(
         &mut self,
         stream: Option<&StreamReplica>,
@@ -545,7 +561,7 @@ impl ConsumerReplica {
     ) -> bool {
         let Some(raft) = cx.groups.raft(self.id) else { return true };
         let leads = raft.state() == State::Leader;
-        // No sweep comes by while it is quiescent.
+        // Take the snapshot now, because sweeps skip a quiescent consumer.
         if raft.is_quiescent() && self.is_worth_compacting(cx) {
             self.compact(cx);
         }
@@ -559,8 +575,9 @@ impl ConsumerReplica {
         }
 
         self.start_delivering(stream.map(StreamReplica::id), cx);
-        // Deliveries change what is left of the requests, and a follower that has restarted knows
-        // none. Both keep the group awake, and so among the checked ones.
+        // Resend the waiting requests, because deliveries change what is left of them, and a
+        // restarted follower knows none of them. Both events keep the group awake, so the group is
+        // still checked.
         if cx.engine.consumer(self.consumer).is_some_and(ConsumerEntry::has_waiting_requests) {
             cx.work.pulls.record(self.id, cx.time);
         }

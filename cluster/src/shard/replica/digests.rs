@@ -1,13 +1,15 @@
-//! The background comparison of a stream's replicas.
+//! Compares the replicas of a stream in the background.
 //!
-//! The leader proposes a [`Marker::Digest`]. At that entry every replica hashes the same bounded
+//! The leader proposes a [`Marker::Digest`]. At that entry, every replica hashes the same bounded
 //! part of its messages. The leader then proposes its hash in a [`Marker::Compare`], and a follower
-//! with another hash reports that. Nothing is repaired: a hash does not say who is right.
+//! with a different hash reports the difference. Nothing is repaired, because a hash does not show
+//! which replica is correct.
 //!
-//! Under a Go leader, each replica has expired messages by its own clock. So those with a TTL, and
-//! those past half of `max_age`, are left out. A replica that cannot be sure of its hash has none.
+//! Under a Go leader, each replica expires messages by its own clock. The hash therefore leaves out
+//! messages with a TTL, and messages older than half of `max_age`. A replica that cannot be sure of
+//! its hash produces no hash.
 //!
-//! Invariant: a shard has at most one part under way.
+//! Invariant: a shard compares at most one part at a time.
 
 use super::streams::StreamReplicas;
 use crate::entries::stream::{Marker, StreamOp};
@@ -24,17 +26,18 @@ use jetstream::util::time::Timestamp;
 use std::sync::{Arc, OnceLock};
 use xxhash_rust::xxh64::Xxh64;
 
-/// The bytes of one part: its stream waits while they are read. All replicas must agree on this and
-/// on `MESSAGE_BYTES`, so a change of either needs a new marker.
+/// The size of one part, which is limited because the stream waits while the part is read. All
+/// replicas must agree on this value and on `MESSAGE_BYTES`, so changing either requires a new
+/// marker.
 const MAX_PART_BYTES: u64 = 1 << 20;
-/// Bytes charged for each message besides its own.
+/// The bytes charged for each message in addition to its own size.
 const MESSAGE_BYTES: u64 = 128;
-/// How long a leader waits for its own digest before it gives the stream up for this pass.
+/// How long a leader waits for its own digest before it skips the stream for this pass.
 const MAX_WAIT: Time = Time::from_secs(10);
-/// The least time between two reports of one replica.
+/// The minimum time between two reports from one replica.
 const REPORT_INTERVAL: Time = Time::from_secs(60);
 
-/// What a replica has found in one part.
+/// A replica's result for one part of a stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Digest {
     hash: Option<u64>,
@@ -77,7 +80,7 @@ impl Digest {
             }
         }
 
-        // Where skipped messages end a part, it ends elsewhere on another replica.
+        // If skipped messages end a part, the part may end elsewhere on another replica.
         is_sure &= skipped < MAX_PART_BYTES && store.lost().is_none();
         Digest { hash: is_sure.then(|| hasher.digest()), first, last, bytes: hashed + skipped }
     }
@@ -110,13 +113,15 @@ impl ReplicaDigest {
         self.latest.as_ref().filter(|(latest, _)| *latest == id)?.1.get().copied()
     }
 
-    /// The digest for a [`Marker::Compare`] and whether it matches, if this replica has a hash.
+    /// Returns this replica's digest for a [`Marker::Compare`], and whether the digest matches the
+    /// leader's `hash`. Returns `None` if this replica has no hash for the part.
     pub(super) fn compare(&self, id: u64, hash: u64) -> Option<(Digest, bool)> {
         let digest = self.result(id)?;
         Some((digest, digest.hash? == hash))
     }
 
-    /// Whether a difference should be reported now: a large stream may differ in every part.
+    /// Returns whether a difference should be reported now. Reports are rate-limited because a
+    /// large stream may differ in every part.
     pub(super) fn may_report(&mut self, now: Time) -> bool {
         let is_due = self.next_report <= now;
         if is_due {
@@ -126,13 +131,14 @@ impl ReplicaDigest {
     }
 }
 
-/// A shard's pass over the streams that it leads. At most one part is under way.
+/// A shard's pass over the streams that it leads. At most one part is in progress.
 #[derive(Default)]
 pub(crate) struct DigestPass {
     group: GroupId,
-    /// The group's next sequence, and its last one when the pass reached it.
+    /// The next sequence to compare in the group's stream, and the stream's last sequence when the
+    /// pass reached the stream.
     range: Option<(StreamSequence, StreamSequence)>,
-    /// The id of the part under way, and when it was proposed.
+    /// The id of the part in progress, and when the part was proposed.
     pending: Option<(u64, Time)>,
     due: Option<Time>,
 }
@@ -160,17 +166,17 @@ impl DigestPass {
         }
     }
 
-    /// The lowest group that the pass has not finished, if a step is due.
+    /// Returns the lowest group that the pass has not finished, or `None` if no step is due.
     fn due_group(&self, pace: Scrub, now: Time) -> Option<GroupId> {
         (self.due.unwrap_or(pace.first_after) <= now).then_some(self.group)
     }
 
-    /// Ends the pass: no group is left.
+    /// Ends the pass when no group is left, and schedules the next pass.
     fn finish(&mut self, pace: Scrub, now: Time) {
         *self = DigestPass { due: Some(now + pace.pause), ..DigestPass::default() };
     }
 
-    /// Whether the next step for `group` is [`DigestPass::end_part`].
+    /// Returns whether the next step for `group` is [`DigestPass::end_part`].
     fn is_waiting_for(&self, group: GroupId) -> bool {
         self.group == group && self.pending.is_some()
     }
@@ -194,7 +200,7 @@ impl DigestPass {
         Marker::Digest { id, from: from.get(), since }
     }
 
-    /// Returns the marker with the leader's hash, once it has one.
+    /// Returns the marker with the leader's hash, or `None` if the leader has no hash.
     fn end_part(
         &mut self,
         own: &ReplicaDigest,

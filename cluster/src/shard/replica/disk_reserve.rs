@@ -1,25 +1,27 @@
 //! Disk space that keeps RAFT groups working when disks are full (docs/clustering.md).
 //!
-//! Reading a replicated stream needs a leader, and purging it needs a log entry, so both need
-//! space. Each server allocates a file, and deletes it when its disk is nearly full
-//! ([`DiskReserve`]). Until it can allocate the file again, its status says that it is full. A
-//! leader refuses messages that it could commit only with the help of such servers, which
-//! leaves the freed space to elections, acknowledgements and removals.
+//! Reading a replicated stream needs a leader, and purging the stream needs a log entry, so both
+//! operations need disk space. Each server therefore allocates a file, and deletes the file when
+//! its disk is nearly full ([`DiskReserve`]). Until the server can allocate the file again, its
+//! status says that it is full. A leader rejects messages that it could commit only with the help
+//! of full servers, which leaves the freed space for elections, acknowledgements and removals.
 //!
-//! The same check tells the RAFT logs and the journal how much space is free. Both shrink with the
-//! free space, so that they do not fill a disk that has room for the messages.
+//! The same check tells the RAFT logs and the journal how much space is free. Both shrink as the
+//! free space shrinks, so that they do not fill a disk that has room for the messages.
 //!
-//! Invariant: the file is allocated only while the disk has room besides it.
+//! Invariant: the file is allocated only while the disk has free space in addition to the file.
 
 use crate::shard::ClusterContext;
 use jetstream::disk::{Disk, OpenMode, SharedDisk, remove_file_if_exists};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-/// The file's name, beside the directories of the RAFT logs. Its length stays 0.
+/// The name of the reserve file, next to the directories of the RAFT logs. The file's length stays
+/// 0.
 const FILE: &str = "reserve";
 
-/// Removes the reserve from a directory of RAFT logs. Returns whether it is gone.
+/// Removes the reserve file from a directory of RAFT logs. Returns `true` if the file was removed
+/// or did not exist.
 pub(crate) fn remove_file(disk: &dyn Disk, dir: &Path) -> bool {
     remove_file_if_exists(disk, &dir.join(FILE)).is_ok()
 }
@@ -33,12 +35,14 @@ pub(crate) struct DiskReserve {
 }
 
 impl DiskReserve {
-    /// A reserve of `bytes` in `dir`. It is allocated once the first log has created `dir`.
+    /// Creates a reserve of `bytes` in `dir`. The file is allocated after the first log has created
+    /// `dir`.
     pub(crate) fn new(disk: SharedDisk, dir: &Path, bytes: u64) -> DiskReserve {
         DiskReserve { disk, dir: dir.to_owned(), bytes, is_allocated: false }
     }
 
-    /// Tells the engine whether the disk is full. Returns whether it is.
+    /// Checks the free space, and tells the engine whether the disk is full. Returns `true` if the
+    /// disk is full.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         cx.shards.shared().free_disk_bytes.store(free, Ordering::Relaxed);
@@ -56,7 +60,7 @@ impl DiskReserve {
         if self.bytes == 0 {
             return false;
         }
-        // The gap between the thresholds keeps a small removal from ending the state.
+        // The gap between the two thresholds keeps a small removal from ending the full state.
         let needed = if self.is_allocated { self.bytes / 4 } else { self.bytes / 2 * 3 };
         let is_full = free < needed;
         if is_full && self.is_allocated {
@@ -71,12 +75,12 @@ impl DiskReserve {
         let Ok(file) = self.disk.open(&self.dir.join(FILE), OpenMode::Create) else { return };
         self.is_allocated = true;
         if file.reserve(0, self.bytes).is_err() {
-            // A part may be allocated. The next check tries again.
+            // Part of the space may have been allocated. The next check tries again.
             self.release();
         }
     }
 
-    /// Deletes the file, also one that an earlier process has left.
+    /// Deletes the reserve file, even if an earlier process created the file.
     pub(crate) fn release(&mut self) {
         if self.bytes > 0 && remove_file(&*self.disk, &self.dir) {
             self.is_allocated = false;

@@ -1,10 +1,10 @@
-//! Joins the streams and consumers of a shard to their RAFT groups.
+//! Connects the streams and consumers of a shard to their RAFT groups.
 //!
-//! [`Replicas`] owns the [`StreamReplica`]s and [`ConsumerReplica`]s, and passes each its group's
-//! events and entries.
+//! [`Replicas`] owns the [`StreamReplica`]s and [`ConsumerReplica`]s, and passes each group's
+//! events and entries to the group's replica.
 //!
-//! Invariant: each replica has one group and one asset in the engine, and a replica that cannot
-//! apply its next entry is among the stalled ones or has failed.
+//! Invariant: each replica has exactly one group and one asset in the engine. A replica that cannot
+//! apply its next entry is either in the stalled set or has failed.
 
 mod catchup_sender;
 mod checks;
@@ -62,12 +62,13 @@ use wakeups::Wakeups;
 use write_back::WriteBack;
 use xxhash_rust::xxh64::xxh64;
 
-/// What replicas leave for later turns, and the few facts that they share. It leads to no replica.
+/// The work that replicas leave for later turns, and the little state that replicas share. This
+/// type gives no access to any replica.
 #[derive(Default)]
 pub(crate) struct Worklists {
     /// Replicas of streams that cannot apply their next entry yet.
     stalled: BTreeSet<GroupId>,
-    /// The stalled replicas that wait only because a turn was over.
+    /// The stalled replicas that are waiting only because their turn ended.
     cut: BTreeSet<GroupId>,
     /// Stream replicas whose review continues in the next turn.
     reviewing: BTreeSet<GroupId>,
@@ -77,7 +78,7 @@ pub(crate) struct Worklists {
     standbys: Standbys,
     /// Stream replicas that cannot read a block, in the order in which they are reported.
     unreadable: VecDeque<GroupId>,
-    /// Consumers whose snapshots a job decodes, by the mark of the job.
+    /// The consumers whose snapshots a job is decoding, by job id.
     decoding: BTreeMap<JobId, GroupId>,
     /// Replicas that are catching up, by their inboxes.
     inboxes: BTreeMap<String, GroupId>,
@@ -90,22 +91,22 @@ pub(crate) struct Worklists {
     repairs: RepairCounts,
     /// The value of [`checks::trusts_assignments`] that streams were last given.
     trusts_assignments: bool,
-    /// A replica has applied a fence, for which replies may wait.
+    /// Whether a replica has applied a fence, for which replies may be waiting.
     has_new_fence: bool,
 }
 
 impl Worklists {
-    /// Whether a leader has begun to hand over, and has not stepped down yet.
+    /// Returns whether a leader has begun a leadership transfer and has not stepped down yet.
     pub(crate) fn has_draining(&self) -> bool {
         !self.draining.is_empty() || self.stream_drains.deadline().is_some()
     }
 
-    /// Whether a replica waits for the write budget.
+    /// Returns whether a replica waits for the write budget.
     pub(crate) fn awaits_budget(&self) -> bool {
         self.write_back.has_requests()
     }
 
-    /// Whether a replica has applied a fence since the last call.
+    /// Returns whether a replica has applied a fence since the last call.
     pub(crate) fn take_new_fence(&mut self) -> bool {
         std::mem::take(&mut self.has_new_fence)
     }
@@ -114,19 +115,19 @@ impl Worklists {
         self.repairs
     }
 
-    /// Has the next sweep also visit the quiescent groups, because they may belong in another
-    /// account.
+    /// Makes the next sweep visit the quiescent groups too, because their traffic may have to move
+    /// to another account.
     pub(crate) fn review_traffic_accounts(&mut self) {
         self.checks.include_quiescent();
     }
 
-    /// The catch-ups that wait for messages.
+    /// Returns the number of catch-ups that are waiting for messages.
     #[cfg(test)]
     pub(crate) fn open_catch_ups(&self) -> usize {
         self.inboxes.len()
     }
 
-    /// When [`Replicas::check`] or [`Replicas::propose_changes`] has something to do.
+    /// Returns when [`Replicas::check`] or [`Replicas::propose_changes`] must be called next.
     pub(crate) fn deadline(&self) -> Time {
         let wakeups = self.wakeups.has_work().then_some(Time::ZERO);
         let others = [
@@ -141,14 +142,15 @@ impl Worklists {
     }
 }
 
-/// The replicas of one shard; see the module.
+/// The stream and consumer replicas of one shard, with the catch-ups, scrub and digest comparison
+/// that the shard runs for them.
 #[derive(Default)]
 pub(crate) struct Replicas {
     streams: StreamReplicas,
     consumers: BTreeMap<GroupId, ConsumerReplica>,
     /// Group ids, by the engine's id of the stream or consumer.
     groups_of: BTreeMap<AssetId, GroupId>,
-    /// Consumers' groups by name.
+    /// The group ids of consumers, by group name.
     consumer_groups: BTreeMap<String, GroupId>,
     senders: CatchupSenders,
     scrub: ScrubCursor,
@@ -156,12 +158,13 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    /// The group of a local stream or consumer, if it is replicated.
+    /// Returns the group of a local stream or consumer, or `None` if the asset is not replicated.
     pub(crate) fn group_id(&self, local: impl Into<AssetId>) -> Option<GroupId> {
         self.groups_of.get(&local.into()).copied()
     }
 
-    /// The group of the stream or consumer that `asset` names, if it is local and replicated.
+    /// Returns the group of the stream or consumer that `asset` names, or `None` unless the asset
+    /// is local and replicated.
     pub(crate) fn group_of(&self, asset: &Asset, engine: &Shard) -> Option<GroupId> {
         self.group_id(local_id(asset, engine)?)
     }
@@ -186,33 +189,36 @@ impl Replicas {
         self.stream(self.group_id(stream)?)
     }
 
-    /// The groups of all streams and consumers.
+    /// Returns the groups of all streams and consumers.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
         self.streams.keys().chain(self.consumers.keys()).copied().collect()
     }
 
-    /// The number of replicas.
+    /// Returns the number of replicas.
     pub(crate) fn count(&self) -> usize {
         self.groups_of.len()
     }
 
-    /// How many streams and consumers here this server does not lead.
+    /// Returns the numbers of stream replicas and of consumer replicas on this shard that this
+    /// server does not lead.
     pub(crate) fn follower_counts(&self) -> (usize, usize) {
         let streams = self.streams.values().filter(|replica| !replica.leads()).count();
         (streams, self.consumers.values().filter(|replica| !replica.leads()).count())
     }
 
-    /// Whether a client may be waiting for a group. That is taken for granted with a stream.
+    /// Returns whether a client may be waiting for a group. Always `true` for a stream.
     pub(crate) fn has_clients(&self, id: GroupId, now: Time) -> bool {
         self.consumer(id).is_none_or(|replica| replica.has_clients(now))
     }
 
-    /// How many sequences a replica on another server still has to fetch from this one.
+    /// Returns how many sequences `peer` still has to fetch from this server, or `None` if the peer
+    /// is not catching up from this server.
     pub(crate) fn catch_up_lag(&self, id: GroupId, peer: PeerId) -> Option<u64> {
         self.senders.lag(id, peer)
     }
 
-    /// The other members of a group that this server leads; see [`successors::rank`].
+    /// Returns the other members of a group that this server leads, best successor first; see
+    /// [`successors::rank`].
     pub(crate) fn successors(&self, id: GroupId, cx: &ClusterContext<'_>) -> Vec<Successor> {
         let stream = self.stream(id).map(|replica| AssetId::from(replica.stream()));
         let asset = stream.or_else(|| Some(self.consumer(id)?.consumer().into()));
@@ -229,7 +235,7 @@ impl Replicas {
         self.stream(self.group_of(stream, cx.engine)?)?.complete_state(applied, cx)
     }
 
-    /// Joins a stream's group. For `is_starting` see [`open_group`].
+    /// Joins a stream's group, and returns the group's id. For `is_starting`, see [`open_group`].
     pub(crate) fn join_stream(
         &mut self,
         stream: StreamId,
@@ -247,7 +253,7 @@ impl Replicas {
         id
     }
 
-    /// Joins a consumer's group.
+    /// Joins a consumer's group, and returns the group's id.
     pub(crate) fn join_consumer(
         &mut self,
         consumer: ConsumerId,
@@ -268,7 +274,7 @@ impl Replicas {
         id
     }
 
-    /// Follows a new assignment of a group that stays.
+    /// Applies a stream's new assignment to a group that keeps running.
     pub(crate) fn reassign(
         &mut self,
         id: GroupId,
@@ -282,7 +288,7 @@ impl Replicas {
         }
     }
 
-    /// Leaves the group of a stream or consumer, and removes its log.
+    /// Leaves the group of a stream or consumer, and removes the group's log.
     pub(crate) fn leave(&mut self, local: AssetId, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.groups_of.remove(&local) else { return };
         cx.out.set_replicated(local, false);
@@ -297,12 +303,12 @@ impl Replicas {
         }
     }
 
-    /// The group of the stream that the consumer of the group `id` reads.
+    /// Returns the group of the stream that a consumer reads. `id` is the consumer's group.
     fn stream_group_of(&self, id: GroupId, engine: &Shard) -> Option<GroupId> {
         self.group_id(engine.entry(self.consumer(id)?.consumer())?.id())
     }
 
-    /// Gives a group's log the `sync_interval` of its stream. Returns whether that is a change.
+    /// Gives a group's log the `sync_interval` of its stream. Returns whether the interval changed.
     fn follow_sync_interval(&self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
         let of_consumer = || Some(cx.engine.entry(self.consumer(id)?.consumer())?.id());
         let stream = self.stream(id).map(StreamReplica::stream).or_else(of_consumer);
@@ -310,11 +316,13 @@ impl Replicas {
         commit.is_some_and(|commit| cx.groups.set_sync_interval(id, commit.interval(), cx.now))
     }
 
-    /// Moves a group to the account that must carry its messages now. Returns whether it moved.
+    /// Moves a group to the account that must carry its messages now. Returns whether the group
+    /// moved.
     ///
-    /// That is the system account, unless the asset's account has `cluster_traffic: owner` and all
-    /// members can follow that. Each member decides for itself, by the same rule as a Go server.
-    /// Members that disagree do not hear each other, as in a partition.
+    /// The traffic account is the system account, unless the asset's account has
+    /// `cluster_traffic: owner` and all members support that setting. Each member decides for
+    /// itself, by the same rule as a Go server. Members that disagree cannot hear each other, as in
+    /// a partition.
     fn choose_traffic_account(&self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
         let of_stream = self.stream(id).map(StreamReplica::account);
         let owner = of_stream.or_else(|| self.consumer(id).map(ConsumerReplica::account));
@@ -343,7 +351,7 @@ impl Replicas {
         }
     }
 
-    /// Whether the next record of a group can be applied.
+    /// Returns whether the next record of a group can be applied.
     pub(crate) fn can_apply(&self, id: GroupId, engine: &Shard) -> bool {
         match self.stream(id) {
             Some(replica) => replica.can_apply(engine),
@@ -351,7 +359,7 @@ impl Replicas {
         }
     }
 
-    /// Applies a group's committed record. Returns whether all of it was applied.
+    /// Applies a group's committed record. Returns whether the whole record was applied.
     pub(crate) fn apply(
         &mut self,
         id: GroupId,
@@ -364,7 +372,7 @@ impl Replicas {
         self.streams.get_mut(&id).is_none_or(|replica| replica.apply(record, 0, cx))
     }
 
-    /// Follows up on a run of records that a group has applied.
+    /// Does the work that is due after a group has applied a batch of records.
     pub(crate) fn applied(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         if let Some(replica) = self.streams.get_mut(&id) {
             replica.applied(cx);
@@ -398,7 +406,7 @@ impl Replicas {
         }
     }
 
-    /// Steps down in good order, if this server leads a group.
+    /// Begins a graceful leadership transfer, if this server leads the group.
     pub(crate) fn hand_over(
         &mut self,
         id: GroupId,
@@ -414,7 +422,7 @@ impl Replicas {
         }
     }
 
-    /// Makes the leaders that are handing over step down now.
+    /// Makes the leaders with a leadership transfer in progress step down now.
     pub(crate) fn end_hand_overs(&mut self, cx: &mut ClusterContext<'_>) {
         self.streams.values().for_each(|replica| stream_drains::end(replica, cx));
         for id in std::mem::take(&mut cx.work.draining) {
@@ -428,7 +436,8 @@ impl Replicas {
         self.stream(id).is_none_or(|replica| replica.can_resume(engine))
     }
 
-    /// Whether a stalled replica could go on while changes of its assignment wait for its store.
+    /// Returns whether a stalled replica could continue while assignment changes are waiting for
+    /// its store.
     pub(crate) fn delays_changes(&self, cx: &ClusterContext<'_>) -> bool {
         cx.work.stalled.iter().filter_map(|id| self.stream(*id)).any(|it| it.delays_changes(cx))
     }
@@ -443,7 +452,8 @@ impl Replicas {
         cx.work.write_back.drop_unused(&granted);
     }
 
-    /// Resumes the records that the end of a turn has cut, as long as this turn lasts.
+    /// Resumes the records that were interrupted by the end of a turn, until the current turn is
+    /// over.
     pub(crate) fn resume_cut(&mut self, cx: &mut ClusterContext<'_>) {
         while !cx.work.cut.is_empty()
             && !cx.out.is_turn_over()
@@ -463,7 +473,7 @@ impl Replicas {
         }
     }
 
-    /// Passes the result of a job on a stream's store to its replica.
+    /// Passes the result of a job on a stream's store to the stream's replica.
     pub(crate) fn end_store_job(
         &mut self,
         id: StreamId,
@@ -475,8 +485,8 @@ impl Replicas {
         }
     }
 
-    /// Passes a decoded snapshot to its consumer. Returns the group, if the consumer has adopted
-    /// it.
+    /// Passes a decoded snapshot to its consumer. Returns the consumer's group if the consumer has
+    /// adopted the snapshot.
     pub(crate) fn decoded(
         &mut self,
         mark: JobId,
@@ -487,12 +497,13 @@ impl Replicas {
         self.consumers.get_mut(&id)?.decoded(mark, state, cx).then_some(id)
     }
 
-    /// Takes the result of a job of the scrub.
+    /// Records the result of a scrub job.
     pub(crate) fn scrubbed(&mut self, outcome: StoreResult<Option<Scrubbed>>) {
         self.scrub.record(outcome);
     }
 
-    /// Handles a message about a catch-up, a hand-over, pull requests or a mirror; `false` for other subjects.
+    /// Handles a message about a catch-up, a leadership transfer, pull requests or a mirror.
+    /// Returns `false` for other subjects.
     pub(crate) fn on_message(
         &mut self,
         subject: &str,
@@ -546,17 +557,17 @@ impl Replicas {
         self.senders.send(&self.streams, cx);
     }
 
-    /// When [`Replicas::end_pauses`] has something to do.
+    /// Returns when [`Replicas::end_pauses`] must be called next, if at all.
     pub(crate) fn pause_deadline(&self) -> Option<Time> {
         self.senders.deadline()
     }
 
-    /// Lets the catch-ups go on that have paused long enough for their rate.
+    /// Resumes the catch-ups that have paused long enough to stay within the rate limit.
     pub(crate) fn end_pauses(&mut self, now: Time) {
         self.senders.end_pauses(now);
     }
 
-    /// Whether [`Replicas::work`] or [`Replicas::resume_stalled`] has something to do.
+    /// Returns whether [`Replicas::work`] or [`Replicas::resume_stalled`] has something to do.
     pub(crate) fn has_work(&self, services: &Services, engine: &Shard) -> bool {
         let write_back = &services.work.write_back;
         let awaits_disk = |id| self.stream(id).is_some_and(|it| write_back.holds_back(it.stream()));
@@ -566,7 +577,7 @@ impl Replicas {
             || self.senders.can_send(&self.streams, services, engine)
     }
 
-    /// The lengths of the tables that are empty on a shard without replicas.
+    /// Returns the lengths of the tables that are empty on a shard without replicas.
     #[cfg(test)]
     pub(crate) fn table_sizes(&self, work: &Worklists) -> [(&'static str, usize); 7] {
         [
@@ -599,8 +610,8 @@ impl Replicas {
     }
 }
 
-/// Opens the group of a stream or consumer. `is_starting`: it was assigned before this server
-/// started.
+/// Opens the group of a stream or consumer. `is_starting` means that the asset was assigned before
+/// this server started.
 fn open_group(
     group: &Group,
     labels: &[(&str, &str)],
@@ -632,9 +643,9 @@ fn open_group(
     config.parameters = cx.settings.raft.clone();
     config.assigned.clone_from(&group.peers);
     config.initializing = !is_starting;
-    // The preferred peer may have the only copy of the data in its store, and an empty log like
-    // everybody else. After a restart the assignment may be old: wait for that peer only if it
-    // still belongs to the group.
+    // The preferred peer may have the only copy of the data in its store, while its log is as empty
+    // as the other logs. After a restart the assignment may be old, so wait for that peer only if
+    // it still belongs to the group.
     let can_wait = !is_starting || group.preferred.is_some_and(|peer| group.has(peer));
     config.joining = group.scale_up && group.preferred != Some(cx.own) && can_wait;
     config.has_only_state = group.scale_up && group.preferred == Some(cx.own);

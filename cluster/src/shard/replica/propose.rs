@@ -1,11 +1,12 @@
-//! Handing the proposals of stream and consumer leaders to their RAFT groups.
+//! Passes the proposals of stream and consumer leaders to their RAFT groups.
 //!
-//! Proposals accumulate in the engine during a turn, and are sent together at its end. While a
-//! group has entries in flight they keep accumulating, so that a busy stream pays for one entry and
-//! one sync per round trip. Acknowledgements that nobody waits for linger a moment, so that they
-//! share the entry of the next deliveries.
+//! Proposals accumulate in the engine during a turn, and are sent together at the end of the turn.
+//! While a group has entries in flight, its proposals keep accumulating, so that a busy stream pays
+//! for one entry and one fsync per round trip. Acknowledgements that no client is waiting for
+//! *linger* briefly, so that they share the entry of the next deliveries.
 //!
-//! Invariant: an asset with proposals stays a proposer until its group has got them.
+//! Invariant: an asset with proposals stays in the set of proposers until its group has received
+//! the proposals.
 
 use super::Replicas;
 use crate::entries::consumer;
@@ -35,23 +36,23 @@ use std::collections::BTreeSet;
 const ENTRIES_IN_FLIGHT: u64 = 2;
 /// Proposals of this size gain nothing by waiting for more.
 const FULL_ENTRY_BYTES: u64 = 128 << 10;
-/// The longest that acknowledgements linger. If the leader dies meanwhile, their messages are
-/// delivered again.
+/// The maximum time that acknowledgements linger. If the leader crashes meanwhile, the acknowledged
+/// messages are delivered again.
 const LINGER: Time = Time::from_millis(5);
 
-/// The streams and consumers whose proposals wait.
+/// The streams and consumers whose proposals are waiting.
 #[derive(Default)]
 pub(super) struct Proposers {
     /// The assets that wait for room in their groups.
     held_back: BTreeSet<AssetId>,
-    /// Consumers whose acknowledgements wait for more proposals, and until when.
+    /// The consumers whose acknowledgements wait for more proposals, until `linger_until`.
     lingering: BTreeSet<AssetId>,
     linger_until: Time,
 }
 
 impl Proposers {
-    /// Adds the assets whose wait is over to the `new` proposers. Also returns whether any may
-    /// still linger.
+    /// Returns the `new` proposers together with the assets whose wait is over. Also returns
+    /// whether acknowledgements may still linger.
     fn take(&mut self, mut new: BTreeSet<AssetId>, now: Time) -> (BTreeSet<AssetId>, bool) {
         new.append(&mut self.held_back);
         let may_linger = self.lingering.is_empty() || now < self.linger_until;
@@ -82,8 +83,9 @@ impl Proposers {
 }
 
 impl Replicas {
-    /// Proposes what the leaders on this server have gathered, as far as their groups have room.
-    /// `delays_start` says which new consumers must not propose their start yet.
+    /// Proposes the changes that the leaders on this shard have collected, as far as their groups
+    /// have room. `delays_start` says which new consumers must not propose their start position
+    /// yet.
     pub(crate) fn propose_changes(
         &mut self,
         delays_start: impl Fn(ConsumerId, &Shard) -> bool,
@@ -135,9 +137,10 @@ impl Replicas {
         }
     }
 
-    /// Whether a message for a group is a forwarded proposal that must not get into its log. Every
-    /// member would stop at an entry that it cannot read, also after a restart. And a leader counts
-    /// the messages and deliveries that are in flight, so only it may propose those.
+    /// Returns whether a message for a group is a forwarded proposal that must not enter the
+    /// group's log. Every member would stop at an entry that it cannot decode, even after a
+    /// restart. In addition, only the leader may propose messages and deliveries, because the
+    /// leader counts those in flight.
     pub(crate) fn refuses_forwarded(
         &self,
         id: GroupId,
@@ -157,8 +160,9 @@ impl Replicas {
                 Ok(ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_))
             )
         } else {
-            // Members forward only removals by retention. With a reply subject, the leader would
-            // answer in the system account, and publish an advisory for the client that it names.
+            // Members forward only removals caused by retention. If the removal had a reply
+            // subject, the leader would reply in the system account, and publish an advisory for
+            // the client that the proposal names.
             matches!(StreamOp::decode(data), Ok(StreamOp::Delete(it)) if it.requested.reply.is_empty())
         };
 
@@ -169,8 +173,9 @@ impl Replicas {
         !is_sound
     }
 
-    /// Proposes a client's purge or deletion, if the request is one and this server leads the
-    /// stream's replicas.
+    /// Proposes a client's purge or message deletion for a replicated stream that this server
+    /// leads, or rejects the request. Returns `false` if the call is of another kind or the stream
+    /// is not replicated here, in which case the caller must serve the request.
     pub(crate) fn change_stream(
         &self,
         stream: &str,
@@ -212,7 +217,7 @@ impl Replicas {
     }
 }
 
-/// Proposes entries to a group, if this server `leads` it.
+/// Proposes entries to a group in the term `leads`. Does nothing if `leads` is `None`.
 pub(super) fn propose_all(
     id: GroupId,
     leads: Option<Term>,
@@ -220,8 +225,8 @@ pub(super) fn propose_all(
     cx: &mut ClusterContext<'_>,
 ) {
     if let Some(term) = leads.filter(|_| !entries.is_empty()) {
-        // A refusal means that the leadership has ended. The event for that follows, and drops the
-        // proposals in flight.
+        // A refusal means that the leadership has ended. The corresponding event follows, and drops
+        // the proposals in flight.
         let _refused = cx.groups.propose(id, term, entries, cx.time, cx.out);
     }
 }
@@ -234,8 +239,8 @@ fn purge_of(
     let last = stream.expected_last();
     let mut wanted = None;
     if let Some(requests::PurgeRequest { mut sequence, keep, filter }) = body {
-        // A Go server that replays a filtered purge would also purge later messages. And all
-        // replicas must continue at the same sequence, which must be one that they can store.
+        // A Go server that replays a filtered purge would also purge later messages. In addition,
+        // all replicas must continue at the same sequence, and must be able to store that sequence.
         if (!filter.is_empty() && filter != ">") || sequence > MAX_SEQUENCE {
             sequence = sequence.min(last.saturating_add(1));
         }

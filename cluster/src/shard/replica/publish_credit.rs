@@ -1,11 +1,11 @@
-//! Flow control for publishers of large messages, on whichever server they are.
+//! Flow control for publishers of large messages, on any server.
 //!
-//! Routes and gateways are never paused, so a stream can only refuse what they bring too fast.
-//! Instead its leader grants credit for the bytes that it has received, while few wait. Each server
-//! pauses its own publishers when they have used their credit (`Host::grant_credit`). Go servers
-//! do not subscribe to the grants.
+//! Routes and gateways are never paused, so without flow control a stream could only reject
+//! messages that arrive too fast. Instead, the stream's leader grants credit for the bytes that it
+//! has received, as long as the backlog is small. Each server pauses its own publishers when they
+//! have used up their credit (`Host::grant_credit`). Go servers do not subscribe to the grants.
 //!
-//! Invariant: apart from the trickle, a stream grants no more than it has received.
+//! Invariant: apart from the trickle, a stream grants no more bytes than it has received.
 
 use crate::raft::Time;
 use crate::shard::ClusterContext;
@@ -17,9 +17,10 @@ use std::collections::BTreeMap;
 pub(crate) const SUBJECT: &str = "$JSC.CREDIT";
 /// Credit is granted in units of at least this size.
 const MIN_GRANT_BYTES: u64 = 4 << 20;
-/// While more than this waits for a stream, its publishers get only a trickle of credit.
+/// While a stream's backlog is larger than this, its publishers get only a trickle of credit.
 const MAX_BACKLOG_BYTES: u64 = 16 << 20;
-/// Keeps publishers from starving behind those who need no credit, and their window from expiring.
+/// The size of one trickle grant. The trickle keeps publishers from starving behind publishers that
+/// need no credit, and keeps their window from expiring.
 const TRICKLE_BYTES: u64 = 256 << 10;
 /// How often a stream with a backlog grants [`TRICKLE_BYTES`].
 const TRICKLE_INTERVAL: Time = Time::from_millis(250);
@@ -34,12 +35,12 @@ struct Grant {
     bytes: u64,
 }
 
-/// The credit that the streams of one shard owe. A stream is here only while it gets large
-/// messages.
+/// The credit that the streams of one shard owe to publishers. A stream has an entry only while it
+/// receives large messages.
 #[derive(Default)]
 pub(crate) struct OwedCredit {
     streams: BTreeMap<StreamId, Owed>,
-    /// Some stream owes [`MIN_GRANT_BYTES`].
+    /// Whether some stream owes at least [`MIN_GRANT_BYTES`].
     is_due: bool,
 }
 
@@ -59,7 +60,7 @@ impl OwedCredit {
         self.is_due |= owed.bytes >= MIN_GRANT_BYTES;
     }
 
-    /// Lets the publishers of large messages go on, as far as their streams keep up.
+    /// Grants credit to the publishers of large messages, as far as their streams keep up.
     pub(crate) fn grant(&mut self, cx: &mut ClusterContext<'_>) {
         let backlog = |id| {
             let stream = cx.engine.stream(id);
@@ -74,8 +75,8 @@ impl OwedCredit {
         }
     }
 
-    /// The streams that grant credit now, with its bytes. `backlog` gives the bytes that wait for
-    /// one.
+    /// Returns the streams that grant credit now, each with the number of bytes. `backlog` returns
+    /// the bytes that are waiting for a stream.
     fn take_grants(
         &mut self,
         now: Time,

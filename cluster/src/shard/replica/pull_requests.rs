@@ -1,23 +1,24 @@
-//! Pull requests across a change of a consumer's leader.
+//! Handles pull requests across a change of a consumer's leader.
 //!
-//! A leader that steps down ends its requests with `409 Leadership Change`. A leader that dies
-//! cannot, so its followers keep the reply subjects, and the next leader ends the requests. The
-//! status makes a request's [owner](jetstream::consumer::PullOwner) resend the request. An owner
-//! behind a leafnode has no other way to learn of the new leader, and clients of Go servers have no
-//! owner.
+//! A leader that steps down ends its pull requests with `409 Leadership Change`. A leader that
+//! crashes cannot do so. The followers therefore keep the reply subjects, and the next leader ends
+//! the requests. The status makes a request's [owner](jetstream::consumer::PullOwner) resend the
+//! request. An owner behind a leafnode has no other way to learn of the new leader, and clients of
+//! Go servers have no owner.
 //!
-//! The Go server writes each request into the consumer's log. Here the leader sends the list of
-//! open requests as a plain message, so that an idle consumer writes nothing to the disk:
+//! The Go server writes each request into the consumer's log. Our leader sends the list of open
+//! requests as a plain message instead, so that an idle consumer writes nothing to the disk:
 //!
 //! ```text
 //! $JSC.PULLS.<peer id of the follower>:  group name · for each request: ' ' reply subject
 //! ```
 //!
-//! The header `Details` has a word for each request: its [`PullTag`] if it has an owner, followed by
-//! `/messages/bytes` if it has heartbeats. A word begins with `-` in place of a missing tag.
+//! The `Details` header has one word for each request: the request's [`PullTag`] if the request has
+//! an owner, followed by `/messages/bytes` if the request has heartbeats. A `-` takes the place of
+//! a missing tag.
 //!
-//! Invariant: a request waits no longer than one interval to be shared, however many follow it,
-//! unless the lists of its account exceed [`MAX_BYTES_PER_SECOND`].
+//! Invariant: a request is shared with the followers within one interval, however many requests
+//! follow it, unless the lists of its account exceed [`MAX_BYTES_PER_SECOND`].
 
 use crate::raft::Time;
 use crate::raft::types::PeerId;
@@ -28,37 +29,40 @@ use jetstream::headers;
 use jetstream::shard::{GroupId, Outgoing};
 use std::collections::BTreeMap;
 
-/// The subject prefix of these messages.
+/// The subject prefix of the lists of pull requests.
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
-/// The subject on which a server that holds a request sends the name of its consumer's group.
+/// The subject on which a server that holds a request for a consumer without a leader publishes the
+/// name of the consumer's group.
 pub(crate) const WAKE_SUBJECT: &str = "$JSC.WAKE";
-/// The header with the tags of the requests, and what is left of them.
+/// The header with the tags of the requests, and their remaining messages and bytes.
 const DETAILS: &str = "Details";
-/// The least time between two lists of a busy consumer. Requests that are served sooner are never
+/// The minimum time between two lists of a busy consumer. Requests that are served sooner are never
 /// shared.
 const INTERVAL: Time = Time::from_millis(50);
-/// The first request that has to wait after so long, or after an election, is also shared at once.
+/// After this long without a waiting request, or after an election, the first request that has to
+/// wait is also shared immediately.
 pub(super) const QUIET_AFTER: Time = Time::from_secs(1);
-/// Requests of one consumer that a follower keeps.
+/// The maximum number of requests that a follower keeps for one consumer.
 pub(crate) const MAX_KEPT: usize = 4_096;
-/// The size at which a list is cut. The clients of further requests notice a dead leader later.
+/// The size at which a list is truncated. The clients of the omitted requests take longer to notice
+/// a crashed leader.
 const MAX_LIST_BYTES: usize = 256 << 10;
-/// What a shard sends in lists for one account. A small request repeats a whole list, on the route
-/// that all RAFT groups use.
+/// The rate limit on the lists that a shard sends for one account. The limit is needed because a
+/// small request causes a whole list to be resent, on the route that all RAFT groups use.
 const MAX_BYTES_PER_SECOND: u64 = 2 << 20;
 
-/// The subject on which a server gets the lists.
+/// Returns the subject on which a server receives the lists.
 pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
 }
 
-/// The consumers whose followers are to be told of new pull requests, and when.
+/// The consumers whose followers must be told about new pull requests, and when.
 #[derive(Default)]
 pub(super) struct NewPulls {
-    /// The consumers' groups, each with the time since which it waits.
+    /// The consumers' groups, each with the time since which its list has been waiting.
     groups: BTreeMap<GroupId, Time>,
     due: Time,
-    /// Until when an account has used up its rate.
+    /// The time up to which each account has used up its rate.
     spent_until: BTreeMap<String, Time>,
 }
 
@@ -75,8 +79,8 @@ impl NewPulls {
         (!self.groups.is_empty()).then_some(self.due)
     }
 
-    /// Returns the consumers whose lists are due, the longest waiting first. They stay until
-    /// [`NewPulls::remove`].
+    /// Returns the consumers whose lists are due, longest waiting first. A consumer stays queued
+    /// until [`NewPulls::remove`] is called.
     pub(super) fn due(&mut self, now: Time) -> Vec<GroupId> {
         if now < self.due || self.groups.is_empty() {
             return Vec::new();
@@ -93,7 +97,7 @@ impl NewPulls {
         self.groups.remove(&id);
     }
 
-    /// Whether another list of the account may be sent now.
+    /// Returns whether another list of the account may be sent now.
     pub(super) fn has_credit(&self, account: &str, now: Time) -> bool {
         self.spent_until.get(account).is_none_or(|until| *until < now + INTERVAL)
     }
@@ -106,8 +110,9 @@ impl NewPulls {
     }
 }
 
-/// Replaces the requests that the followers of a consumer keep. A leader that ends its requests
-/// itself sends none, so that its successor does not end them again. Returns the bytes sent.
+/// Sends a list that replaces the requests which a consumer's followers keep. A leader that ends
+/// its requests itself sends an empty list, so that its successor does not end the requests again.
+/// Returns the number of bytes sent.
 pub(crate) fn send(
     id: GroupId,
     group: &str,
@@ -144,7 +149,8 @@ pub(crate) fn send(
     sent_bytes
 }
 
-/// The group's name and the requests in a leader's list.
+/// Decodes a leader's list into the group's name and the requests. Returns `None` if the list is
+/// malformed.
 pub(super) fn decode<'a>(header: &[u8], list: &'a [u8]) -> Option<(&'a str, Vec<OpenPull>)> {
     let mut parts = list.split(|byte| *byte == b' ');
     let group = std::str::from_utf8(parts.next()?).ok()?;

@@ -1,10 +1,10 @@
-//! Reads of streams with `read_consistency: strong` (docs/consistency.md).
+//! Serves reads of streams with `read_consistency: strong` (docs/consistency.md).
 //!
-//! Such a read waits here until its replica has applied everything that was committed when it came
-//! ([`Raft::read`]), and is then served as any other.
+//! A strong read waits here until its replica has applied everything that was committed when the
+//! read arrived ([`Raft::read`]). The read is then served like any other read.
 //!
-//! Invariant: a read that waits is served after its group has confirmed it, or gets an error within
-//! [`MAX_WAIT`].
+//! Invariant: a waiting read is either served after its group has confirmed the read, or gets an
+//! error within [`MAX_WAIT`].
 
 use super::Replicas;
 use crate::raft::types::Term;
@@ -23,24 +23,26 @@ use jetstream::working_memory::{Use, WorkingMemory};
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Long enough for an election after a kill, and short enough for the error to reach most clients.
+/// How long a read may wait. The time is long enough for an election after a crash, and short
+/// enough for the error to reach most clients.
 const MAX_WAIT: Time = Time::from_secs(2);
 /// How often waiting reads are checked against [`MAX_WAIT`].
 const EXPIRY_INTERVAL: Time = Time::from_millis(50);
-/// The bytes that a waiting read takes besides its texts.
+/// The memory charged for a waiting read in addition to its subjects, header and payload.
 const READ_BYTES: usize = 256;
 
 const NO_QUORUM: &[u8] = b"NATS/1.0 503 No Quorum\r\n\r\n";
 const TOO_MANY: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
 
-/// What waits for a stream's group.
+/// An operation that waits for a stream's group to confirm a read.
 pub(crate) enum Read {
     DirectGet(Target, Incoming),
     MessageGet(PendingRequest),
-    /// The reply to a publish that has expected another state, and the term in which this server
-    /// led when it refused.
+    /// The rejection of a publish that expected a different stream state, with the term in which
+    /// this server led when it rejected the publish.
     Refusal(Outbound, Option<Term>),
-    /// A new consumer, with its group if it has one. It asks again; see [`Reads::may_start`].
+    /// The start of a new consumer, with the consumer's group if it is replicated. The consumer
+    /// asks again after the wait; see [`Reads::may_start`].
     Start(Option<GroupId>),
 }
 
@@ -57,7 +59,7 @@ impl Read {
             }
     }
 
-    /// The subject of the request, or of the refusal.
+    /// Returns the subject of the request, or of the refusal.
     fn subject(&self) -> &[u8] {
         match self {
             Read::DirectGet(_, message) => &message.subject,
@@ -67,8 +69,9 @@ impl Read {
         }
     }
 
-    /// A refusal has read the state before its round, which proves that state current only while
-    /// the same leader leads.
+    /// Returns whether this is a refusal whose leader has changed. A refusal reads the state before
+    /// its ReadIndex round, so the round proves the state current only if the same leader still
+    /// leads.
     fn is_outdated(&self, raft: Option<&Raft>) -> bool {
         matches!(self, Read::Refusal(_, term) if term.is_none() || *term != raft.and_then(led_term))
     }
@@ -83,7 +86,8 @@ fn led_term(raft: &Raft) -> Option<Term> {
 struct Queue {
     reads: VecDeque<(ReadTicket, Time, Read)>,
     bytes: usize,
-    /// Shows `bytes` in the account's working memory, once a read has been admitted behind another.
+    /// Charges `bytes` to the account's working memory. Set when a read is first admitted behind
+    /// another read.
     charge: Option<Charge>,
 }
 
@@ -96,19 +100,19 @@ impl Queue {
     }
 }
 
-/// The waiting reads of one shard; see the module.
+/// The strong reads that are waiting on one shard.
 #[derive(Default)]
 pub(crate) struct Reads {
     queues: BTreeMap<GroupId, Queue>,
-    /// The reads of new consumers, by the stream's group and the consumer's name and time of
-    /// creation.
+    /// The reads of new consumers, by the stream's group and the consumer's name and creation time.
     starts: BTreeMap<(GroupId, String, Timestamp), (ReadTicket, Time)>,
     due: Time,
-    /// The group at which the next turn starts, so that a busy one does not starve the others.
+    /// The group at which the next turn starts, so that a busy group does not starve the other
+    /// groups.
     first: GroupId,
 }
 
-/// Whether a stream asks for strong reads.
+/// Returns whether a stream asks for strong reads.
 pub(crate) fn is_strong(stream: StreamId, engine: &Shard) -> bool {
     engine.stream(stream).is_some_and(|it| it.guarantees().reads == ReadConsistency::Strong)
 }
@@ -118,9 +122,10 @@ impl Reads {
         (!self.queues.is_empty()).then_some(self.due)
     }
 
-    /// Whether the stream of the group `id` has applied all that was committed before a consumer
-    /// was created. If not, the changes that are deferred for the stream return when it is worth
-    /// asking again, and the consumer's `own` group is checked.
+    /// Returns whether the stream of the group `id` has applied everything that was committed
+    /// before a consumer was created. After a `false` result, the caller is prompted when it is
+    /// worth asking again: the consumer's `own` group is checked or, for an unreplicated consumer,
+    /// the stream's deferred changes are queued again.
     pub(crate) fn may_start(
         id: GroupId,
         (name, created): (&str, Timestamp),
@@ -144,7 +149,7 @@ impl Reads {
         }
     }
 
-    /// Forgets the tickets of consumers that have long started, or are gone.
+    /// Forgets the tickets of consumers that started long ago or no longer exist.
     pub(crate) fn forget_starts(&mut self, now: Time) {
         self.starts.retain(|_, (_, until)| now < *until + MAX_WAIT);
     }
@@ -158,25 +163,28 @@ impl Reads {
         queue.reads.push_back((ticket, now + MAX_WAIT, read));
     }
 
-    /// Returns whether `memory` has room for another read of the group `id`. An empty queue has.
+    /// Returns whether `memory` has room for another read of the group `id`. An empty queue always
+    /// has room.
     fn admits(&mut self, id: GroupId, memory: &WorkingMemory) -> bool {
         let Some(queue) = self.queues.get_mut(&id) else { return true };
         memory.admits(Use::Replies, queue.charge.get_or_insert_with(|| memory.charge(Use::Replies)))
     }
 
-    /// The groups that have reads, in the order in which they are served.
+    /// Returns the groups that have reads, in the order in which they are served.
     fn waiting_groups(&self) -> Vec<GroupId> {
         let circle = self.queues.range(self.first..).chain(self.queues.range(..self.first));
         circle.map(|(id, _)| *id).collect()
     }
 
-    /// Ends a turn that was cut in the group `id`. The next is due at once, and serves it last.
+    /// Records that the turn ended while serving the group `id`. The next turn is due immediately,
+    /// and serves this group last.
     fn pause_after(&mut self, id: GroupId, now: Time) {
         self.first = GroupId::new(id.get().wrapping_add(1));
         self.due = now;
     }
 
-    /// Takes a group's first read if it `is_ready` or has expired, and says which.
+    /// Takes a group's first read if the read `is_ready` or has expired. The returned flag is
+    /// `true` if the read is ready.
     fn pop(
         &mut self,
         id: GroupId,
@@ -199,15 +207,16 @@ impl Reads {
     }
 }
 
-/// Asks a group to confirm a read. Returns `None` while the group's log is not open, and no ticket
-/// if the group has a Go member.
+/// Asks a group to confirm a read. Returns `None` while the group's log is not open, and
+/// `Some(None)` if the group has a Go member.
 fn begin(id: GroupId, cx: &mut ClusterContext<'_>) -> Option<Option<ReadTicket>> {
     cx.with_raft(id, |raft, now, effects| raft.read(now, effects))
 }
 
 impl Replicas {
-    /// Serves a read of a stream that [`is_strong`]: when its group has confirmed it, or at once if
-    /// it has no group or a Go member.
+    /// Serves a read of a stream that [`is_strong`] after the stream's group has confirmed the
+    /// read. Serves the read immediately if the stream is not replicated or its group has a Go
+    /// member.
     pub(crate) fn read(&self, stream: StreamId, read: Read, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.group_id(stream) else { return serve(stream, read, None, cx) };
         let memory = cx.engine.stream(stream).map(|it| it.working_memory());
@@ -225,7 +234,8 @@ impl Replicas {
         }
     }
 
-    /// Sends the refusal of a publish as a [read](Replicas::read).
+    /// Sends the rejection of a publish as a [read](Replicas::read), so that the group first
+    /// confirms the state behind the rejection.
     pub(crate) fn send_refusal(
         &self,
         stream: StreamId,
@@ -236,8 +246,7 @@ impl Replicas {
         self.read(stream, Read::Refusal(reply, term), cx);
     }
 
-    /// Serves the reads that are confirmed, and refuses those that have expired, as long as the
-    /// turn lasts.
+    /// Serves the confirmed reads and rejects the expired reads, until the turn is over.
     pub(crate) fn serve_reads(&self, cx: &mut ClusterContext<'_>) {
         if cx.work.reads.queues.is_empty() {
             return;
@@ -246,8 +255,8 @@ impl Replicas {
         let mut served = 0;
         for id in cx.work.reads.waiting_groups() {
             let Some(stream) = self.stream(id).map(|replica| replica.stream()) else {
-                // The stream has left this server. Its clients time out, as for any request on its
-                // way there.
+                // The stream has left this server. Its clients time out, as they do for any request
+                // in transit to the stream.
                 cx.work.reads.queues.remove(&id);
                 continue;
             };

@@ -1,7 +1,8 @@
-//! The scrub: reads all replicas in the background, so that [`super::streams::repair`] finds damage
-//! early.
+//! The scrub, which reads all replicas in the background so that [`super::streams::repair`] finds
+//! corruption early.
 //!
-//! Invariant: one block is read at a time, no faster than [`Scrub::bytes_per_second`].
+//! Invariant: a shard reads one block at a time, and the server reads no faster than
+//! [`Scrub::bytes_per_second`].
 
 use super::streams::StreamReplicas;
 use crate::raft::Time;
@@ -12,15 +13,15 @@ use jetstream::store::Scrubbed;
 use jetstream::store::error::StoreResult;
 use jetstream::types::StreamSequence;
 
-/// How fast a server reads all its replicas to find damage, and how fast it compares those it
-/// leads.
+/// The pace at which a server reads all its replicas to find corruption, and compares the replicas
+/// of the streams that it leads.
 #[derive(Clone, Copy, Debug)]
 pub struct Scrub {
-    /// The wait after the server's start.
+    /// The delay between server startup and the first pass.
     pub first_after: Time,
-    /// The wait between two passes.
+    /// The delay between two passes.
     pub pause: Time,
-    /// The rate within a pass.
+    /// The read rate within a pass.
     pub bytes_per_second: u64,
 }
 
@@ -41,12 +42,12 @@ pub(crate) struct ScrubCursor {
     outcome: Option<StoreResult<Option<Scrubbed>>>,
     group: GroupId,
     next: StreamSequence,
-    /// When the next block is read; unset before the first pass.
+    /// When the next block is due; `None` before the first pass.
     due: Option<Time>,
 }
 
 impl ScrubCursor {
-    /// Starts a job that reads and checks the next block of a replica, when one is due.
+    /// Starts a job that reads and checks the next block of a replica, if a block is due.
     pub(crate) fn start(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let settings = cx.settings.scrub;
         if cx.time < *self.due.get_or_insert(settings.first_after) {

@@ -1,10 +1,12 @@
-//! The successor of a stream's leader stands by, so that a hand-over fails no publish.
+//! Makes the successor of a stream's leader stand by, so that no publish fails during a leadership
+//! transfer.
 //!
-//! The subjects of a stream must have a subscriber at every moment, or a publisher is told "no
-//! responders". So the successor subscribes while the leader still leads, and holds what it
-//! receives. Both get the publishes of that time. When the leader steps down, it sends the digests
-//! of the publishes that it has taken. The successor stores the others once it leads, in the order
-//! of their arrival. The publisher's server does nothing, so it may be a Go server or a leafnode.
+//! A stream's subjects must have a subscriber at every moment, or a publisher gets "no responders".
+//! The successor therefore subscribes while the leader still leads, and holds the publishes that it
+//! receives. During this time, both servers receive every publish. When the leader steps down, it
+//! sends the digests of the publishes that it has accepted. After its election, the successor
+//! stores the remaining publishes in their order of arrival. The publisher's server takes no part,
+//! so it may be a Go server or a leafnode.
 //!
 //! ```text
 //! $JSC.STANDBY.<peer id>:  JSON {account, stream, term, is_final} · LF · u64 digests
@@ -13,8 +15,8 @@
 //! The reply to the first message is [`ACCEPTED`] or empty. The final message has the digests.
 //!
 //! Invariant: a held publish is stored only by the leader of the very next term, and only if the
-//! final message has arrived and does not list the publish. Without that proof the publish is
-//! dropped, and not refused: another leader may have stored it.
+//! final message has arrived and does not list the publish. Without this proof, the publish is
+//! dropped without an error reply, because another leader may have stored it.
 
 use super::Replicas;
 use super::streams::{StreamReplica, StreamReplicas};
@@ -35,18 +37,20 @@ use xxhash_rust::xxh64::xxh64;
 pub(crate) const PREFIX: &str = "$JSC.STANDBY.";
 /// The reply of a successor that has subscribed.
 pub(super) const ACCEPTED: &[u8] = b"1";
-/// How long a successor stands by: longer than an election timeout. A hand-over takes milliseconds,
-/// and seconds only on stalled servers.
+/// How long a successor stands by, which is longer than an election timeout. A leadership transfer
+/// takes milliseconds, or seconds on stalled servers.
 const MAX_STANDBY: Time = Time::from_secs(10);
-/// How long a new leader waits for the final message. Its predecessor may have died.
+/// How long a new leader waits for the final message. The former leader may have crashed.
 const MAX_FINAL_WAIT: Time = Time::from_millis(250);
-/// How long a publish can be on its way to the successor after the leader has taken it: longer than
-/// a stalled route stays open.
+/// How long a publish can be in transit to the successor after the leader has accepted it. This is
+/// longer than a stalled route stays open.
 const DUPLICATES_FOR: Time = Time::from_secs(120);
-/// The bytes that a shard holds, and what a publish takes besides its own.
+/// The maximum bytes that a shard holds. Each publish is charged `OVERHEAD` in addition to its own
+/// size.
 const MAX_HELD_BYTES: usize = 64 << 20;
 const OVERHEAD: usize = 256;
-/// The publishes that a leader takes during a hand-over. It leaves later ones to its successor.
+/// The maximum number of publishes that a leader accepts during a leadership transfer. The leader
+/// leaves further publishes to its successor.
 const MAX_DIGESTS: usize = 65_536;
 /// How often a successor checks whether it leads.
 const INTERVAL: Time = Time::from_millis(2);
@@ -55,7 +59,7 @@ const INTERVAL: Time = Time::from_millis(2);
 struct Notice {
     account: String,
     stream: String,
-    /// The term of the leader that hands over.
+    /// The term of the leader that transfers its leadership.
     term: u64,
     is_final: bool,
 }
@@ -70,63 +74,66 @@ struct Recording {
 /// A successor that stands by.
 struct Holding {
     group: GroupId,
-    /// The term of the leader that hands over.
+    /// The term of the leader that transfers its leadership.
     term: Term,
     until: Time,
     publishes: VecDeque<Incoming>,
     has_final_notice: bool,
-    /// This server leads, and passes the held publishes to the stream.
+    /// Whether this server leads and is passing the held publishes to the stream.
     is_releasing: bool,
 }
 
-/// The publishes that a former leader has taken, and that have not arrived here yet.
+/// The publishes that a former leader has accepted and that have not arrived on this server yet.
 #[derive(Default)]
 struct Duplicates {
-    /// How often each digest is expected.
+    /// How many times each digest is still expected.
     counts: BTreeMap<u64, u32>,
     until: Time,
 }
 
-/// Both sides of the hand-overs of one shard; see the module.
+/// The state of one shard's stream leadership transfers, both as the leader and as the successor.
 #[derive(Default)]
 pub(super) struct Standbys {
     recording: BTreeMap<StreamId, Recording>,
     holding: BTreeMap<StreamId, Holding>,
     held_bytes: usize,
     duplicates: BTreeMap<StreamId, Duplicates>,
-    /// The streams whose publishes another server has got too. Until this server leads them, it must
-    /// not even refuse what its inbox still has.
+    /// The streams whose publishes another server has also received. Until this server leads such a
+    /// stream, it must not even reject the publishes that remain in its inbox.
     ignored: BTreeSet<StreamId>,
     due: Time,
 }
 
 impl Standbys {
-    /// When [`tick`] has something to do; `None` if no stream stands by.
+    /// Returns when [`tick`] must be called next, or `None` if no stream is standing by.
     pub(super) fn deadline(&self) -> Option<Time> {
         (!self.holding.is_empty()).then_some(self.due)
     }
 
-    /// Whether publishes from the last hand-over still wait here.
+    /// Returns whether this server holds a stream's publishes as the successor in a leadership
+    /// transfer.
     pub(super) fn is_holding(&self, stream: StreamId) -> bool {
         self.holding.contains_key(&stream)
     }
 
-    /// Whether this leader's successor may be standing by.
+    /// Returns whether this leader's successor may be standing by.
     pub(super) fn is_recording(&self, stream: StreamId) -> bool {
         self.recording.contains_key(&stream)
     }
 
-    /// Forgets the request of a leader whose successor has declined.
+    /// Forgets a leader's standby request after the successor has declined.
     pub(super) fn declined(&mut self, stream: StreamId) {
         self.recording.remove(&stream);
     }
 
-    /// Lets a stream take publishes again, because it leads or has left its group.
+    /// Lets a stream accept publishes again, because this server leads the stream or has left its
+    /// group.
     pub(super) fn resume(&mut self, stream: StreamId) {
         self.ignored.remove(&stream);
     }
 
-    /// Returns whether a former leader has taken a publish, which is then expected once less.
+    /// Returns whether a former leader has already accepted a publish. If so, decrements the number
+    /// of times that the publish is expected.
     fn take_duplicate(&mut self, stream: StreamId, publish: &Incoming) -> bool {
         let Some(duplicates) = self.duplicates.get_mut(&stream) else { return false };
         let Entry::Occupied(mut count) = duplicates.counts.entry(digest(publish)) else {
@@ -142,7 +149,8 @@ impl Standbys {
         true
     }
 
-    /// Decides whether the stream gets a publish, and records it for a successor if so.
+    /// Returns whether the stream gets a publish. If so, also records the publish for a successor
+    /// that stands by.
     fn passes(&mut self, stream: StreamId, publish: &Incoming) -> bool {
         if self.take_duplicate(stream, publish) || self.ignored.contains(&stream) {
             return false;
@@ -156,16 +164,17 @@ impl Standbys {
     }
 }
 
-/// Identifies a publish on both servers. The other headers are left out, because those of a trace
-/// depend on the way that the publish has taken.
+/// Identifies a publish on both servers. Headers other than the message id are left out, because
+/// trace headers depend on the path that the publish has taken.
 fn digest(publish: &Incoming) -> u64 {
     let id = headers::value(&publish.header, headers::MESSAGE_ID).unwrap_or_default();
     let parts = [&publish.subject[..], shared_part(&publish.reply), id, &publish.payload[..]];
     parts.into_iter().fold(0, |seed, part| xxh64(part, seed))
 }
 
-/// The part of a reply subject that is the same on every server. A gateway adds a prefix, and so does
-/// a stream import on each receiving server: `_R_.<random>.<id of the exporter>.`.
+/// Returns the part of a reply subject that is the same on every server. A gateway adds a prefix,
+/// and a stream import adds the prefix `_R_.<random>.<id of the exporter>.` on each receiving
+/// server.
 fn shared_part(reply: &[u8]) -> &[u8] {
     let reply = without_route(reply);
     let Some(rest) = reply.strip_prefix(b"_R_.") else { return reply };
@@ -181,12 +190,14 @@ fn size(publish: &Incoming) -> usize {
     OVERHEAD + subject.len() + reply.len() + header.len() + payload.len()
 }
 
-/// The subject on which a server gets the notices. Every stream shard subscribes.
+/// Returns the subject on which a server receives standby notices. Every stream shard subscribes to
+/// this subject.
 pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
 }
 
-/// Takes a publish for a stream. Returns the publish if the stream is to get it now.
+/// Handles a publish for a stream. Returns the publish if the stream must get it now, or `None` if
+/// the publish is held or dropped.
 pub(crate) fn admit(
     stream: StreamId,
     publish: Incoming,
@@ -204,14 +215,15 @@ pub(crate) fn admit(
     } else {
         report_dropped(stream, &publish, cx);
     }
-    // Two leave for each that comes, so that no flood keeps the queue from emptying.
+    // Release two publishes for each new publish, so that even a flood cannot keep the queue from
+    // emptying.
     if is_releasing && release_next(stream, cx) {
         release_next(stream, cx);
     }
     None
 }
 
-/// Asks the successor of a stream's leader to stand by. Its answer goes to `reply`.
+/// Asks the successor of a stream's leader to stand by. The successor's answer goes to `reply`.
 pub(super) fn request(
     replica: &StreamReplica,
     successor: PeerId,
@@ -224,8 +236,8 @@ pub(super) fn request(
     cx.work.standbys.recording.insert(replica.stream(), recording);
 }
 
-/// Sends the final message, if the leader has asked its successor to stand by. The stream gets no
-/// further publishes.
+/// Sends the final message if the leader has asked its successor to stand by. The stream then gets
+/// no further publishes.
 pub(super) fn pass_on(stream: StreamId, cx: &mut ClusterContext<'_>) {
     if let Some(recording) = cx.work.standbys.recording.remove(&stream) {
         cx.work.standbys.ignored.insert(stream);
@@ -233,7 +245,7 @@ pub(super) fn pass_on(stream: StreamId, cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Sends the first message, which has a `reply` subject, or the final one.
+/// Sends the first message if `reply` is given, and the final message otherwise.
 fn send(stream: StreamId, recording: &Recording, reply: Option<&str>, cx: &mut ClusterContext<'_>) {
     let Some(key) = cx.engine.entry(stream).map(|entry| entry.key()) else { return };
     let notice = Notice {
@@ -246,7 +258,7 @@ fn send(stream: StreamId, recording: &Recording, reply: Option<&str>, cx: &mut C
     cx.send_request(&subject(recording.successor), reply.unwrap_or_default(), &payload);
 }
 
-/// Handles a leader's message on its successor.
+/// Handles a leader's standby message on the successor.
 pub(super) fn received(message: &Incoming, replicas: &Replicas, cx: &mut ClusterContext<'_>) {
     let mut parts = message.payload.splitn(2, |byte| *byte == b'\n');
     let notice = parts.next().and_then(|json| serde_json::from_slice::<Notice>(json).ok());
@@ -280,7 +292,8 @@ pub(super) fn received(message: &Incoming, replicas: &Replicas, cx: &mut Cluster
     }
 }
 
-/// Subscribes to a stream's subjects, if this server would accept the lead. Returns whether it did.
+/// Subscribes to a stream's subjects if this server would accept the leadership. Returns whether
+/// the server is now standing by.
 fn stand_by(replica: &StreamReplica, term: Term, cx: &mut ClusterContext<'_>) -> bool {
     let (group, stream) = (replica.id(), replica.stream());
     let accepts = cx.groups.raft(group).is_some_and(|raft| {
@@ -305,7 +318,8 @@ fn stand_by(replica: &StreamReplica, term: Term, cx: &mut ClusterContext<'_>) ->
     true
 }
 
-/// Lets the successors that lead store what they hold, and ends the hand-overs that have failed.
+/// Lets successors that now lead store their held publishes, and ends the leadership transfers that
+/// have failed.
 pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
     let standbys = &mut cx.work.standbys;
     if cx.time < standbys.due {
@@ -345,8 +359,8 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Passes the oldest held publish to its stream. Returns `false` if none was left, which ends the
-/// hand-over.
+/// Passes the oldest held publish to its stream. Returns `false` if no publish was left, which ends
+/// the leadership transfer.
 fn release_next(stream: StreamId, cx: &mut ClusterContext<'_>) -> bool {
     let standbys = &mut cx.work.standbys;
     let Some(publish) = standbys.holding.get_mut(&stream).and_then(|it| it.publishes.pop_front())
@@ -388,7 +402,7 @@ fn report_dropped(stream: StreamId, publish: &Incoming, cx: &mut ClusterContext<
     }
 }
 
-/// Forgets a stream that leaves its group. The stream may go on unreplicated.
+/// Forgets a stream that leaves its group. The stream may keep running unreplicated.
 pub(super) fn forget(stream: StreamId, cx: &mut ClusterContext<'_>) {
     stop_holding(stream, cx);
     cx.work.standbys.resume(stream);

@@ -1,22 +1,22 @@
-//! Stream leaders that step down without leaving a publish unanswered.
+//! Lets stream leaders step down without leaving a publish unanswered.
 //!
-//! A publish that reaches a former leader gets no reply, and its client waits for seconds. So the
-//! leader first has its successor [stand by](super::standby), and takes what is in transit to the
-//! leader alone. Then it unsubscribes, answers what it has queued, and steps down. Its successor
-//! answers the proposals that are left.
+//! A publish that reaches a former leader gets no reply, and its client waits for seconds. The
+//! leader therefore first asks its successor to [stand by](super::standby), and accepts the
+//! publishes that are in transit only to the leader. Then the leader unsubscribes, answers its
+//! queued publishes, and steps down. The successor answers the remaining proposals.
 //!
-//! A Go server does not stand by. The leader then retracts its subjects from the other servers, and
-//! a later publish finds no responder, which its client learns at once.
+//! A Go server does not stand by. In that case, the leader retracts its subjects from the other
+//! servers. A later publish then fails with "no responders", which its client learns immediately.
 //!
-//! How long a publish is in transit depends on the distance and the load of its client's server. So
-//! a probe goes to each server, and the leader waits for the replies:
+//! How long a publish is in transit depends on the distance and the load of its client's server.
+//! The leader therefore sends a probe to each server, and waits for replies on these subjects:
 //!
 //! ```text
 //! $JSC.DRAIN.<own peer id>.<shard>.<peer id of the server>.<number of the probe>
 //! $JSC.DRAIN.<own peer id>.<shard>.standby.<number of the group>     the successor's answer
 //! ```
 //!
-//! Invariant: a stream that has retracted its subjects stops leading, or subscribes anew.
+//! Invariant: a stream that has retracted its subjects either stops leading or subscribes again.
 
 use super::standby;
 use super::streams::{StreamReplica, StreamReplicas};
@@ -33,16 +33,18 @@ use std::collections::BTreeMap;
 pub(crate) const PREFIX: &str = "$JSC.DRAIN.";
 /// The token in the subject of a successor's answer.
 const STANDBY_TOKEN: &str = "standby";
-/// How long a leader waits for its successor's answer. It serves publishers meanwhile, so only a
-/// shutdown limits this time.
+/// How long a leader waits for its successor's answer. The leader serves publishers meanwhile, so
+/// the wait needs a limit only for the sake of a shutdown.
 const MAX_ANSWER_WAIT: Time = Time::from_secs(1);
 /// How long a leader waits for the replies to a probe.
 const MAX_PROBE_WAIT: Time = Time::from_millis(250);
-/// How long after the replies to a probe a publish may still arrive: it takes another connection.
+/// How long after the replies to a probe a publish may still arrive, because publishes use another
+/// connection.
 const TRANSIT: Time = Time::from_millis(25);
-/// How long a leader waits for its queue to empty. What is left then is refused.
+/// How long a leader waits for its queue to empty. Publishes that are still queued then are
+/// rejected.
 const MAX_DRAIN: Time = Time::from_millis(500);
-/// The time between two steps. In it, the shard takes what its inbox holds.
+/// The time between two steps, in which the shard processes its inbox.
 const INTERVAL: Time = Time::from_millis(5);
 
 struct Drain {
@@ -52,8 +54,9 @@ struct Drain {
 }
 
 impl Drain {
-    /// Goes on to the next phase if that is due. All probes before `unanswered` have their replies.
-    /// Returns whether the wait for messages in transit has just ended.
+    /// Moves to the next phase when the current phase is over. All probes numbered below
+    /// `unanswered` have been answered. Returns whether the wait for messages in transit has just
+    /// ended.
     fn advance(&mut self, unanswered: u64, now: Time) -> bool {
         match self.phase {
             Phase::Probing(number) if number < unanswered || self.since + MAX_PROBE_WAIT <= now => {
@@ -71,36 +74,38 @@ impl Drain {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The leader has yet to ask its successor to stand by.
+    /// The leader has not asked its successor to stand by yet.
     Unasked,
     /// The leader waits for the successor's answer.
     Asking,
     /// The successor has answered.
     Answered { stands_by: bool },
-    /// The leader waits for the replies to the probe with this number, or to a later one.
+    /// The leader waits for the replies to the probe with this number, or to a later probe.
     Probing(u64),
-    /// The leader takes the last publishes until this time.
+    /// The leader accepts the last publishes until this time.
     Listening(Time),
-    /// The leader proposes what it has queued.
+    /// The leader has unsubscribed, and proposes its queued publishes.
     Unsubscribed,
-    /// The leader applies its log up to this entry, and so answers its last publishes itself. No
-    /// other server can acknowledge a publish that has come through a stream import.
+    /// The leader applies its log up to this entry, and thereby answers its last publishes itself.
+    /// No other server can acknowledge a publish that has come through a stream import.
     Applying(Index),
 }
 
-/// The streams of a shard that are about to step down; see the module.
+/// The streams of a shard whose leaders are about to step down.
 #[derive(Default)]
 pub(super) struct StreamDrains {
     by_group: BTreeMap<GroupId, Drain>,
     due: Time,
-    /// The number of the next probe. The streams that begin within one step share it.
+    /// The number of the next probe. Streams that begin to drain within the same step share a
+    /// probe.
     next_probe: u64,
-    /// For each server that was sent the last probe, the number after that of its latest reply.
+    /// For each server that was sent the last probe, the number of the first probe that the server
+    /// has not answered.
     unanswered_from: BTreeMap<PeerId, u64>,
 }
 
 impl StreamDrains {
-    /// When [`tick`] has something to do; `None` if nothing drains.
+    /// Returns when [`tick`] must be called next, or `None` if no stream is draining.
     pub(super) fn deadline(&self) -> Option<Time> {
         (!self.by_group.is_empty()).then_some(self.due)
     }
@@ -111,7 +116,8 @@ impl StreamDrains {
     }
 }
 
-/// Begins a stream's hand-over.
+/// Begins a stream's leadership transfer. Steps down immediately if the replica is not accepting
+/// publishes as a leader.
 pub(super) fn begin(
     replica: &StreamReplica,
     successor: Option<PeerId>,
@@ -128,8 +134,8 @@ pub(super) fn begin(
     cx.work.stream_drains.by_group.entry(id).or_insert(drain);
 }
 
-/// Takes the next step that comes before the probe: the successor subscribes, or else the leader
-/// retracts its subjects.
+/// Takes the next step before the probe: either the successor subscribes, or the leader retracts
+/// its subjects.
 fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
     let (id, stream) = (replica.id(), replica.stream());
     let Some(&Drain { successor, since, phase }) = cx.work.stream_drains.by_group.get(&id) else {
@@ -144,7 +150,7 @@ fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
         (Phase::Probing(_) | Phase::Listening(_), _) => return,
         (Phase::Unsubscribed | Phase::Applying(_), _) => return,
         (Phase::Asking, _) if may_wait => return,
-        // The publishes from this leader's own election must come first.
+        // The publishes held since this leader's own election must be stored first.
         (Phase::Unasked, Some(_)) if may_wait && cx.work.standbys.is_holding(stream) => return,
         (Phase::Unasked, Some(successor)) if !cx.work.standbys.is_holding(stream) => {
             let reply = format!("{}.{STANDBY_TOKEN}.{}", inbox(cx), id.get());
@@ -153,7 +159,7 @@ fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
         }
         (Phase::Answered { stands_by: true }, _) => probing,
         (Phase::Unasked | Phase::Asking | Phase::Answered { stands_by: false }, _) => {
-            // A successor that has not answered may stand by all the same.
+            // A successor that has not answered may be standing by nevertheless.
             if phase != Phase::Asking {
                 cx.work.standbys.declined(stream);
             }
@@ -167,7 +173,7 @@ fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Takes the next step of each hand-over.
+/// Takes the next step of each leadership transfer.
 pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
     let drains = &mut cx.work.stream_drains;
     if drains.deadline().is_none_or(|due| cx.time < due) {
@@ -192,7 +198,7 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let stream = replica.stream();
         let age = cx.time.saturating_sub(drain.since);
         let has_standby = cx.work.standbys.is_recording(stream);
-        // What the inbox has from before the successor's subscription would get no reply.
+        // Publishes that reached the inbox before the successor subscribed would get no reply.
         let has_unread = has_standby && cx.out.unread_bytes(replica.account()) > 0;
         let is_empty = !has_unread
             && cx.engine.can_apply(stream)
@@ -214,8 +220,8 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Proposes the last publishes, and begins [`Phase::Applying`]. Without a successor that stands by,
-/// that wait would only fail more publishes.
+/// Proposes the last publishes, and begins [`Phase::Applying`]. This phase is used only if a
+/// successor stands by; otherwise the wait would only fail more publishes.
 fn await_log(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
     replica.propose(None, cx);
     let last = cx.groups.raft(replica.id()).map(|raft| raft.last().index).unwrap_or_default();
@@ -228,12 +234,12 @@ fn inbox(cx: &ClusterContext<'_>) -> String {
     format!("{PREFIX}{}.{}", cx.own, cx.shard.index)
 }
 
-/// The subjects on which this shard gets the replies to its probes.
+/// Returns the wildcard subject on which this shard receives the replies to its probes.
 pub(crate) fn subjects(cx: &ClusterContext<'_>) -> String {
     format!("{}.*.*", inbox(cx))
 }
 
-/// Sends the next probe to the other servers, except those that are known to be in trouble.
+/// Sends the next probe to the other servers, except servers that are known to be in trouble.
 fn probe(cx: &mut ClusterContext<'_>) {
     let drains = &mut cx.work.stream_drains;
     let before = std::mem::take(&mut drains.unanswered_from);
@@ -244,7 +250,7 @@ fn probe(cx: &mut ClusterContext<'_>) {
     let others: Vec<_> = others.map(|(peer, node)| (peer, node.server_id.clone())).collect();
     for (peer, server_id) in others {
         let reply = format!("{}.{peer}.{number}", inbox(cx));
-        // The Go server, and one without JetStream, takes only the second request.
+        // A Go server, or a server without JetStream, answers only the `IDZ` request.
         let is_sent = if cx.has_extensions(peer) {
             let question = interest_barrier::EMPTY_QUESTION;
             cx.send_request(&interest_barrier::subject(peer), &reply, question)
@@ -258,7 +264,7 @@ fn probe(cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Takes a server's reply to a probe, or a successor's answer.
+/// Handles a server's reply to a probe, or a successor's answer.
 pub(crate) fn peer_replied(subject: &str, payload: &[u8], cx: &mut ClusterContext<'_>) {
     let drains = &mut cx.work.stream_drains;
     let mut tokens = subject.rsplit('.');
@@ -279,14 +285,14 @@ pub(crate) fn peer_replied(subject: &str, payload: &[u8], cx: &mut ClusterContex
     }
 }
 
-/// Steps down now, if the stream's hand-over is under way.
+/// Steps down now if the stream's leadership transfer is in progress.
 pub(super) fn end(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
     let Some(drain) = cx.work.stream_drains.by_group.remove(&replica.id()) else { return };
     replica.propose(None, cx);
     standby::pass_on(replica.stream(), cx);
     cx.step_down(replica.id(), drain.successor);
 
-    // It was scaled down meanwhile, and goes on without a group.
+    // The stream was scaled down meanwhile, and keeps running without a group.
     if cx.engine.stream(replica.stream()).is_some_and(|it| !it.is_replicated()) {
         cx.work.standbys.resume(replica.stream());
         cx.with_stream(replica.stream(), |it, cx| {

@@ -1,14 +1,15 @@
-//! The order in which groups are woken and hold elections, when a server has gone or many start
-//! together.
+//! Decides the order in which groups are woken and hold elections, when a server has failed or many
+//! servers start together.
 //!
-//! Tens of thousands of elections at once would keep each other from ending, so only some are under
-//! way at a time. Groups that have clients do not wait for the others. A suspicion is checked when
-//! its turn comes: after a short outage, the groups that were not reached yet stay quiescent. While
-//! the disk is behind, only a sixteenth of the others' places is given out: an election that has
-//! timed out has left its writes behind.
+//! Tens of thousands of simultaneous elections would keep each other from finishing, so the number
+//! of *places* for running elections is limited. Groups that have clients do not wait for the other
+//! groups. A suspicion is checked only when its turn comes, so after a short outage the groups that
+//! were not reached yet stay quiescent. While the disk is behind, groups without clients get only a
+//! sixteenth of their places, because an election that times out leaves its writes in the disk's
+//! queue.
 //!
-//! Invariant: a group waits once, and gets its turn before any other of its queue gets a second
-//! one. It holds its place until it has a leader or [`MAX_ELECTION`] is over.
+//! Invariant: a group is queued at most once, and gets its turn before any other group in its queue
+//! gets a second turn. A group holds its place until it has a leader or [`MAX_ELECTION`] is over.
 
 use crate::raft::Time;
 use crate::shard::groups::MAX_ELECTION;
@@ -16,19 +17,20 @@ use crate::shard::groups::partners::Suspicion;
 use jetstream::shard::GroupId;
 use std::collections::BTreeMap;
 
-/// The most elections under way on a shard: of groups that have clients, and of others.
+/// The maximum number of simultaneous elections on a shard for groups that have clients.
+/// `MAX_ORDINARY` is the limit for the other groups.
 const MAX_URGENT: usize = 1_024;
 const MAX_ORDINARY: usize = if cfg!(test) { 4 } else { 256 };
 
-/// A woken group sends heartbeats for seconds, so it keeps its place this long even if it has a
-/// leader.
+/// A woken group sends heartbeats for seconds, so the group keeps its place this long even if it
+/// has a leader.
 const MIN_ELECTION: Time = Time::from_secs(1);
 
 /// Groups that wait for one of a limited number of places.
 #[derive(Default)]
 struct Queue<const PLACES: usize> {
     waiting: BTreeMap<GroupId, Suspicion>,
-    /// The turns go round in the order of the ids, from this one on.
+    /// The id at which the next turn starts. Turns rotate in the order of the ids.
     next: GroupId,
     /// The groups that hold a place, each with the start of its turn.
     electing: Vec<(GroupId, Time)>,
@@ -52,7 +54,7 @@ impl<const PLACES: usize> Queue<PLACES> {
     }
 }
 
-/// The suspected groups of one shard; see the module.
+/// The groups of one shard that are waiting to be woken or to hold an election.
 #[derive(Default)]
 pub(super) struct Wakeups {
     /// The suspected groups that are not in a queue yet.
@@ -70,7 +72,7 @@ impl Wakeups {
         }
     }
 
-    /// Frees the places of the groups that have a leader.
+    /// Frees the places of the groups that have a leader or whose turn is over.
     pub(super) fn end_elections(&mut self, now: Time, is_electing: impl Fn(GroupId) -> bool) {
         for electing in [&mut self.urgent.electing, &mut self.ordinary.electing] {
             electing.retain(|(id, since)| {
@@ -84,12 +86,13 @@ impl Wakeups {
         self.ordinary.has_backlog = has_backlog;
     }
 
-    /// Whether [`Wakeups::step`] would do something.
+    /// Returns whether [`Wakeups::step`] would do something.
     pub(super) fn has_work(&self) -> bool {
         !self.new.is_empty() || self.urgent.has_work() || self.ordinary.has_work()
     }
 
-    /// Queues one group, or gives one its turn. `wake` returns whether the group needs its place.
+    /// Queues one new group, or gives one queued group its turn. `wake` returns whether the group
+    /// needs its place for an election.
     pub(super) fn step(
         &mut self,
         now: Time,

@@ -1,9 +1,9 @@
-//! Keeps what catch-ups and repairs store within the server's
-//! [write budget](crate::shard::write_budget), and syncs it while they go on. The entries of the log
-//! that a replica applies before it is current count as part of its catch-up.
+//! Keeps the data that catch-ups and repairs store within the server's [write
+//! budget](crate::shard::write_budget), and syncs the data while they run. The log entries that a
+//! replica applies before it is current count as part of its catch-up.
 //!
-//! Invariant: while any writer waits for the budget, each granted reservation of a store is being
-//! synced, or is given back at the end of the turn.
+//! Invariant: while any writer waits for the budget, each granted reservation of a store is either
+//! being synced or is released at the end of the turn.
 
 use crate::shard::ClusterContext;
 use crate::shard::write_budget::{MAX_BYTES, Reservation, Ticket};
@@ -15,29 +15,30 @@ use std::collections::btree_map::Entry;
 
 /// Syncs begin when all shards together have reserved this much.
 const SYNC_BYTES: usize = 2 << 20;
-/// A store that holds this much waits for its own sync. If that hangs, the rest of the budget still
-/// has room for the largest job of a log.
+/// A store that has reserved this much waits for its own sync. If that sync hangs, the rest of the
+/// budget still has room for the largest job of a log.
 const SHARE_BYTES: usize = MAX_BYTES / 3;
 const _: () = assert!(SYNC_BYTES <= SHARE_BYTES);
 
 /// The reservations of one shard's stores.
 #[derive(Default)]
 pub(super) struct WriteBack {
-    /// For the next write of each replica that has had to wait.
+    /// The reservation for the next write of each replica that had to wait.
     requested: BTreeMap<StreamId, Reservation>,
-    /// For what was stored and is not covered by a running sync.
+    /// The reservations for data that was stored and is not covered by a running sync.
     stored: BTreeMap<StreamId, Reservation>,
-    /// For what is durable once that sequence is.
+    /// The reservations for data that is being synced. The data is durable when the given sequence
+    /// is durable.
     syncing: BTreeMap<StreamId, (StreamSequence, Reservation)>,
 }
 
 impl WriteBack {
-    /// Whether any replica has had to wait, and has not gone on yet.
+    /// Returns whether any replica had to wait and has not continued yet.
     pub(super) fn has_requests(&self) -> bool {
         !self.requested.is_empty() || self.syncing.keys().any(|it| self.has_full_share(*it))
     }
 
-    /// Whether a replica must still wait.
+    /// Returns whether a replica must still wait.
     pub(super) fn holds_back(&self, stream: StreamId) -> bool {
         self.requested.get(&stream).is_some_and(|it| !it.is_granted())
             || self.has_full_share(stream)
@@ -49,20 +50,20 @@ impl WriteBack {
         stored + syncing >= SHARE_BYTES
     }
 
-    /// The requests that are granted, and not used yet.
+    /// Returns the tickets of the requests that are granted but not used yet.
     pub(super) fn granted(&self) -> Vec<Ticket> {
         self.requested.values().filter(|it| it.is_granted()).map(Reservation::ticket).collect()
     }
 
-    /// Gives back those of the `granted` requests that are still unused. Their replicas are busy,
-    /// have failed or are gone, and must not hold up the others.
+    /// Releases the `granted` requests that are still unused. Their replicas are busy, have failed
+    /// or are gone, and must not block the other replicas.
     pub(super) fn drop_unused(&mut self, granted: &[Ticket]) {
         self.requested.retain(|_, it| !granted.contains(&it.ticket()));
     }
 }
 
-/// Reserves the bytes that a replica is about to store. If this returns `false`, the replica must
-/// stall, and keeps its place for the next call.
+/// Reserves the bytes that a replica is about to store. If the result is `false`, the replica must
+/// stall; it keeps its place in the queue for the next call.
 pub(super) fn reserve(stream: StreamId, bytes: usize, cx: &mut ClusterContext<'_>) -> bool {
     let budget = &cx.shards.shared().write_budget;
     let state = &mut cx.work.write_back;
@@ -81,14 +82,15 @@ pub(super) fn reserve(stream: StreamId, bytes: usize, cx: &mut ClusterContext<'_
         Entry::Occupied(stored) => stored.into_mut().merge(reservation),
         Entry::Vacant(place) => _ = place.insert(reservation),
     }
-    // Any sync may come first, such as that of a snapshot, and would end the reservation.
+    // Mark the store now, because any sync, such as the sync for a snapshot, may come first and
+    // would end the reservation.
     if let Some(replica) = cx.engine.replica(stream) {
         replica.store().notify(|store| store.mark_refill());
     }
     true
 }
 
-/// Gives back the reservations whose syncs have ended, and starts the next syncs.
+/// Releases the reservations whose syncs have finished, and starts the next syncs.
 pub(super) fn advance(cx: &mut ClusterContext<'_>) {
     if cx.work.write_back.syncing.is_empty() && cx.work.write_back.stored.is_empty() {
         return;
@@ -113,8 +115,9 @@ pub(super) fn advance(cx: &mut ClusterContext<'_>) {
     cx.work.write_back = state;
 }
 
-/// Whether a stream's messages up to `last` have yet to be synced; if so, a sync is started. A
-/// stream that is gone or has failed must not hold up the others.
+/// Returns whether a stream's messages up to `last` still need a sync, and starts the sync if so.
+/// Returns `false` for a stream that is gone or has failed, so that it does not block other
+/// streams.
 fn awaits_sync(stream: StreamId, last: StreamSequence, cx: &mut ClusterContext<'_>) -> bool {
     cx.engine.stream(stream).is_some_and(|it| it.write_error().is_none())
         && cx.with_stream(stream, |it, cx| it.sync_through(last, cx)) == Some(false)

@@ -1,20 +1,21 @@
-//! A message is gone only if the log says so.
+//! Detects messages that have disappeared from a store. A message counts as removed only if the log
+//! says so.
 //!
-//! A store cannot tell a removed message from one in a block file that has vanished. So a replica
-//! compares its store with every snapshot that it installs, including its own at a start. The
-//! comparison reads no block. A message that the snapshot has and the store lacks is *absent*.
-//! Replay checks the messages after the snapshot.
+//! A store cannot distinguish a removed message from a message whose block file has vanished. A
+//! replica therefore compares its store with every snapshot that it installs, including its own
+//! snapshot at startup. The comparison reads no block. A message that the snapshot has and the
+//! store lacks is *absent*. Replay checks the messages after the snapshot.
 //!
 //! An entry after the snapshot may have removed an absent message. A deletion names its sequence,
-//! but limits and roll-ups do not. So the replica applies its log, and then asks which messages a
-//! peer holds that has applied at least as many entries:
+//! but limits and roll-ups do not. The replica therefore applies its log, and then asks a peer that
+//! has applied at least as many entries which messages the peer holds:
 //!
 //! * An absent message that a peer holds is missing, and is [repaired](super::repair).
 //! * If a complete peer does not hold the message, the message was removed.
 //! * Without such a peer, the message is missing unless the stream's [`Removals`] can explain it.
 //!
 //! Invariant: a replica with absent messages is not consistent, serves no publisher, takes no
-//! snapshot or backup, and reports none of those messages as removed to a repair.
+//! snapshot or backup, and never reports an absent message as removed to a repair.
 
 use super::StreamReplica;
 use super::catchup::SyncRequest;
@@ -37,51 +38,57 @@ use jetstream::types::StreamSequence;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-/// The prefix of the subjects on which a replica learns what its peers hold. The id of the group, a
-/// random token and the id of the peer follow.
+/// The prefix of the subjects on which a replica learns which messages its peers hold. The group
+/// id, a random token and the peer id follow the prefix.
 pub(crate) const PREFIX: &str = "$JSC.HELD.";
-/// The first byte of a reply. The peer has yet to apply entries, or its store is busy.
+/// The first byte of a reply from a peer that has not applied enough entries yet, or whose store is
+/// busy.
 const NOT_YET: u8 = 0;
-/// The peer may lack messages itself. Its state follows if it has applied enough entries.
+/// The first byte of a reply from a peer that may lack messages itself. The peer's state follows if
+/// the peer has applied enough entries.
 const INCOMPLETE: u8 = 1;
-/// The peer has all messages. Its state follows.
+/// The first byte of a reply from a peer that has all messages. The peer's state follows.
 const COMPLETE: u8 = 2;
 
 /// How long a replica that cannot rely on its leader waits for its other peers.
 const MAX_WAIT: Time = Time::from_secs(5);
 /// How soon a peer is asked again after [`NOT_YET`].
 const RETRY_INTERVAL: Time = Time::from_millis(100);
-/// The first and the longest wait for a silent peer, whose state may take long to arrive.
+/// The initial and the maximum wait for a silent peer, whose state may take a long time to arrive.
 const SILENCE: (Time, Time) = (Time::from_secs(1), Time::from_secs(30));
-/// The most messages that are handed to one repair. The store lists each lost message in memory.
+/// The maximum number of messages to hand to one repair, because the store lists each lost message
+/// in memory.
 const MAX_MARKED: u64 = 1 << 18;
 
-/// The absent messages of a replica; see the module.
+/// The messages that a replica's snapshot has and its store lacks, and the progress in finding out
+/// why.
 pub(super) struct Absences {
     runs: Runs,
     removals: Removals,
-    /// A message was applied since the snapshot. Only then can limits or roll-ups have acted.
+    /// Whether a message was applied since the snapshot. Only then can limits or roll-ups have
+    /// removed messages.
     has_messages: bool,
-    /// The store ended before the snapshot, so no later entry had been applied to the store.
+    /// Whether the store ended before the snapshot, which means that no later entry had been
+    /// applied to the store.
     was_behind: bool,
     step: Step,
 }
 
 enum Step {
-    /// The store has yet to be compared with the snapshot that waits.
+    /// The store has not been compared with the pending snapshot yet.
     Due,
     /// A job finds the absent messages.
     Comparing(Arc<OnceLock<StoreResult<Runs>>>),
     /// The replica applies its log.
     Replaying,
     Asking(Inquiry),
-    /// A job marks missing messages as lost, and returns those beyond [`MAX_MARKED`].
+    /// A job marks missing messages as lost, and returns the messages beyond [`MAX_MARKED`].
     Marking(Arc<OnceLock<Runs>>),
     /// All absent messages are missing, and wait for the end of the running repair.
     Missing,
 }
 
-/// Which messages may have been removed since the snapshot without an entry that names them.
+/// The messages that may have been removed since the snapshot without an entry that names them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Removals {
     None,
@@ -99,7 +106,8 @@ impl Removals {
         }
     }
 
-    /// What a replica removes by its own clock or consumers, as it does under a Go leader.
+    /// Returns which messages a replica may remove on its own, by its clock or its consumers, as it
+    /// does under a Go leader.
     fn without_entries(stream: &Stream) -> Removals {
         let config = stream.config();
         if config.allow_msg_ttl || config.retention != RetentionPolicy::Limits {
@@ -111,7 +119,8 @@ impl Removals {
         }
     }
 
-    /// What a new message may remove. A Go leader's entries do not name the rules.
+    /// Returns which messages a new message may remove under the stream's configuration. A Go
+    /// leader's entries do not name the rules.
     fn of_config(stream: &Stream) -> Removals {
         let config = stream.config();
         if config.allow_rollup_hdrs || config.allow_msg_schedules {
@@ -120,7 +129,8 @@ impl Removals {
         Removals::of_limits(Limits::of(config)).max(Removals::of_limits(stream.limits_in_force()))
     }
 
-    /// The configuration may have changed since an entry was written.
+    /// Returns which messages an entry may remove. The entry's own rules are used, because the
+    /// configuration may have changed since the entry was written.
     fn of_entry(op: &StreamOp) -> Removals {
         match op {
             StreamOp::Message(message) | StreamOp::Batched(_, message) => match &message.rules {
@@ -142,7 +152,7 @@ impl Removals {
     }
 }
 
-/// The question to the peers, within one term.
+/// A query to the peers about the messages that they hold, within one term.
 struct Inquiry {
     term: Term,
     /// The subject of the replies, without the id of the peer.
@@ -160,7 +170,7 @@ struct Inquiry {
 }
 
 impl Absences {
-    /// Takes note of an entry that is being applied.
+    /// Records the removals that an entry may cause while the entry is being applied.
     pub(super) fn record(&mut self, op: &StreamOp) {
         self.removals = self.removals.max(Removals::of_entry(op));
         match op {
@@ -170,7 +180,8 @@ impl Absences {
         }
     }
 
-    /// The first sequence from which on an absent message counts as missing, if no peer can tell.
+    /// Returns the sequence at and above which an absent message counts as missing if no peer can
+    /// tell.
     fn missing_from(&self, stream: &Stream) -> u64 {
         let unlogged = Removals::without_entries(stream);
         if self.was_behind && unlogged == Removals::None {
@@ -186,7 +197,8 @@ impl Absences {
     }
 }
 
-/// The messages that `snapshot` has, and that `store` has passed without having or having lost them.
+/// Returns the messages that `snapshot` has and `store` lacks. Messages beyond the store's last
+/// sequence, and messages already marked as lost, are left out.
 fn find_absent(store: &mut dyn Store, snapshot: &ReplicatedState) -> StoreResult<Runs> {
     let own = ReplicatedState::decode(&store.encoded_state(0)?)?;
     let lost = store.lost_between(0, u64::MAX)?;
@@ -194,7 +206,8 @@ fn find_absent(store: &mut dyn Store, snapshot: &ReplicatedState) -> StoreResult
     Ok(without(without(held(snapshot), present), lost.into_iter().map(single)).collect())
 }
 
-/// The `absent` messages that are in one of the `states`, or not below `missing_from`.
+/// Returns the `absent` messages that are in one of the `states`, or are at or above
+/// `missing_from`.
 fn find_missing(absent: &Runs, states: &[ReplicatedState], missing_from: u64) -> Runs {
     let mut removed: Runs =
         without(absent.iter(), std::iter::once(missing_from..u64::MAX)).collect();
@@ -204,30 +217,30 @@ fn find_missing(absent: &Runs, states: &[ReplicatedState], missing_from: u64) ->
     without(absent.iter(), removed.iter()).collect()
 }
 
-/// Whether a state lists every sequence without a message. A Go server's may not.
+/// Returns whether a state lists every sequence that has no message. A Go server's state may not.
 fn is_exact(state: &ReplicatedState) -> bool {
     let span = state.last.get().saturating_sub(state.first.previous().get());
     span.checked_sub(count_deleted(&state.deleted)) == Some(state.messages)
 }
 
-/// The group that a subject with the [`PREFIX`] is for.
+/// Returns the group that a subject with the [`PREFIX`] addresses, or `None` for any other subject.
 pub(crate) fn group_of(subject: &str) -> Option<GroupId> {
     subject.strip_prefix(PREFIX)?.split('.').next()?.parse().ok().map(GroupId::new)
 }
 
 impl StreamReplica {
-    /// Whether the replica has yet to find out why its store lacks some messages.
+    /// Returns whether the replica still has to find out why its store lacks some messages.
     pub(super) fn has_absences(&self) -> bool {
         self.progress.absences.is_some()
     }
 
-    /// The first absent message from `sequence` on.
+    /// Returns the first absent message at or after `sequence`, if any.
     pub(in crate::shard::replica) fn next_absent(&self, sequence: u64) -> Option<u64> {
         self.progress.absences.as_ref()?.runs.next_from(sequence)
     }
 
-    /// Leaves the lost messages after the store's end to replay or a catch-up. Those append, so a
-    /// repair would find the messages present and wait for them forever.
+    /// Leaves the lost messages after the store's end to replay or to a catch-up. Both append to
+    /// the store, so a repair would find the messages present and wait for them forever.
     pub(super) fn forget_lost_tail(&self, cx: &mut ClusterContext<'_>) {
         if let Some(stream) = cx.engine.replica(self.stream)
             && let Some((_, last_lost)) = stream.lost()
@@ -238,8 +251,9 @@ impl StreamReplica {
         }
     }
 
-    /// Has the store compared with a snapshot that has come. A Go leader's snapshot that `is_entry`
-    /// of the log may be older than the entries before that entry.
+    /// Schedules a comparison of the store with a newly received snapshot. `is_entry` means that
+    /// the snapshot is an entry of the log; such a snapshot from a Go leader may be older than the
+    /// preceding entries.
     pub(super) fn expect_messages(
         &mut self,
         snapshot: &ReplicatedState,
@@ -255,7 +269,7 @@ impl StreamReplica {
             return;
         }
 
-        // A damaged log may have lost the entry that has removed a message.
+        // A corrupt log may have lost the entry that removed a message.
         let is_reliable = !is_entry
             && is_exact(snapshot)
             && !self.loss.is_pending()
@@ -271,12 +285,14 @@ impl StreamReplica {
         });
     }
 
-    /// Compares the store with the snapshot that waits. Returns whether that is still under way.
+    /// Compares the store with the pending snapshot. Returns `true` while the comparison is still
+    /// in progress.
     pub(super) fn compare_with_snapshot(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         let Some(snapshot) = self.phase.snapshot() else { return false };
         let Some(stream) = cx.engine.stream(self.stream) else { return false };
         let last = stream.last_sequence();
-        // Only entries that all logs have lost can have removed what that state has.
+        // If the snapshot is the state after a loss notice, only entries that all logs have lost
+        // can have removed a message that the snapshot has.
         let is_final = self.loss.close_with(snapshot, stream) && last <= snapshot.last;
         let Some(absences) = &mut self.progress.absences else { return false };
 
@@ -340,7 +356,7 @@ impl StreamReplica {
         }
     }
 
-    /// Takes the next step towards knowing which absent messages are missing.
+    /// Takes the next step in finding out which absent messages are missing.
     pub(super) fn resolve_absences(&mut self, cx: &mut ClusterContext<'_>) {
         // After a loss notice, the leader's state decides.
         if !self.has_absences() || self.loss.is_open() || !self.can_apply(cx.engine) {
@@ -389,7 +405,7 @@ impl StreamReplica {
         }
     }
 
-    /// Lets the replica go on with what has waited for its absences.
+    /// Resumes the work that waited until the replica's absences were resolved.
     fn end_absences(&mut self, cx: &mut ClusterContext<'_>) {
         self.drop_absences(cx);
         self.recover_from_loss(cx);
@@ -404,7 +420,7 @@ impl StreamReplica {
         self.update_status(cx);
     }
 
-    /// Asks the peers that have not replied, or acts on the replies.
+    /// Queries the peers that have not replied, or acts on the replies.
     fn inquire(&mut self, cx: &mut ClusterContext<'_>) {
         // A Go server has no such request.
         let leader = self.leader.filter(|leader| *leader != cx.own && !cx.nodes.is_go(*leader));
@@ -424,12 +440,13 @@ impl StreamReplica {
         let (missing_from, last) = (absences.missing_from(stream), absences.runs.last());
         let Step::Asking(inquiry) = &mut absences.step else { return };
 
-        // A leader either becomes complete or steps down.
+        // Keep waiting for a leader, because a leader either becomes complete or steps down.
         if leader.is_some() {
             inquiry.states.retain(|_, _| inquiry.has_complete_peer);
             inquiry.ends = cx.time + MAX_WAIT;
         }
-        // After a start, a peer that is down looks like a peer whose statistics have yet to come.
+        // After startup, a peer that is down looks like a peer whose statistics have not arrived
+        // yet.
         let has_replies = !inquiry.states.is_empty();
         peers.retain(|peer| !inquiry.states.contains_key(peer));
         let awaits_reply = peers.iter().any(|peer| !has_replies || cx.has_extensions(*peer));
@@ -474,7 +491,8 @@ impl StreamReplica {
                 states.map(|it| ReplicatedState::decode(it)).collect();
             let mut missing = match states {
                 Ok(states) => find_missing(&absent, &states, missing_from),
-                // The repair asks for each message.
+                // Without valid states, treat every absent message as missing; the repair then asks
+                // for each message.
                 Err(_) => absent,
             };
             if let Some(lowest) = missing.take_lowest(MAX_MARKED) {
@@ -489,7 +507,7 @@ impl StreamReplica {
         }
     }
 
-    /// Takes a peer's reply on a subject with the [`PREFIX`].
+    /// Handles a peer's reply on a subject with the [`PREFIX`].
     pub(in crate::shard::replica) fn state_received(
         &mut self,
         subject: &str,
@@ -527,7 +545,8 @@ impl StreamReplica {
         let is_complete =
             may_vouch && stream.last_sequence() >= StreamSequence::new(request.last_seq);
 
-        // A follower waits for its leader, whereas a leader may be what its followers wait for.
+        // An incomplete leader sends no state: a follower can wait for its leader, whereas a leader
+        // cannot wait for followers that may be waiting for the leader.
         let reply = if can_tell && (is_complete || !self.leads()) {
             match stream.committed_state(false) {
                 Ok(state) => [&[if is_complete { COMPLETE } else { INCOMPLETE }], &*state].concat(),

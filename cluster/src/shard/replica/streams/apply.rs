@@ -1,10 +1,12 @@
-//! Applying the committed entries of a stream's group to this server's replica.
+//! Applies the committed entries of a stream's group to this server's replica.
 //!
-//! An entry that cannot be applied yet stays first in line ([`Progress::unfinished`]): the store is
-//! leased to another thread, a purge is running, earlier messages are being fetched, the disk is
-//! full, or the turn is over. Such a replica is *stalled*, and is looked at again in every turn.
+//! An entry that cannot be applied yet stays first in line ([`Progress::unfinished`]). This happens
+//! when the store is leased to another thread, a purge is running, earlier messages are being
+//! fetched, the disk is full, or the turn is over. Such a replica is *stalled*, and is checked
+//! again in every turn.
 //!
-//! Invariant: entries are applied in order, each after the one before it has ended.
+//! Invariant: entries are applied in order, and each entry only after the previous entry has
+//! finished.
 
 use super::StreamReplica;
 use super::absences::Absences;
@@ -31,71 +33,75 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-/// A new leader acknowledges messages of its predecessor up to this age: older ones have no
-/// publisher waiting.
+/// A new leader acknowledges its predecessor's messages up to this age. No publisher is waiting for
+/// older messages.
 const REPLY_WITHIN: Duration = Duration::from_secs(10);
 
-/// A replica that refills from the log ends its turn after so many bytes of a record.
+/// A replica that refills from the log ends its turn after this many bytes of a record.
 const MAX_REFILLED_BYTES: usize = 256 << 10;
 
 /// A stream replica's progress in applying its log.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// The log's last entry when it was opened. Publishers of entries up to it are already
-    /// answered, or have given up.
+    /// The log's last entry when the log was opened. The publishers of entries up to this index
+    /// have been answered or have given up.
     pub replayed_through: Index,
-    /// Replay has ended. Until then the store may be truncated, or hold messages removed long ago.
+    /// Whether replay has ended. Until then, the store may be truncated, or may hold messages that
+    /// were removed long ago.
     pub is_replayed: bool,
     /// The commit index of the peer from whose store messages were last fetched. Until that entry
-    /// is applied, a key may lack both its old value and its new one.
+    /// is applied, a key may lack both its old value and its new value.
     pub fetched_at: Index,
-    /// The last entry that was committed while this server led. It answers those even after it has
-    /// stepped down.
+    /// The last entry that was committed while this server led. The server replies for the entries
+    /// up to this index even after it has stepped down.
     pub led_through: Index,
     /// The messages of the last snapshot that the store lacks for a reason that is not known yet.
     pub absences: Option<Absences>,
-    /// A record that is not fully applied, and its next entry.
+    /// A record that is not fully applied, and the position of its next entry.
     pub unfinished: Option<(Arc<Record>, usize)>,
     /// The job whose event the next entry waits for.
     pub job: Option<StoreJob>,
-    /// The end of the last catch-up. No log here has the messages up to it, so only a sync of the
-    /// store keeps them.
+    /// The last sequence of the last catch-up. No log on this server has the messages up to this
+    /// sequence, so only a sync of the store makes them durable.
     pub fetched: StreamSequence,
-    /// Bytes of entries applied since the last snapshot. Messages count uncompressed, because a
-    /// replica that refills from the log stores them at no limited rate.
+    /// The bytes of the entries applied since the last snapshot. Messages count with their
+    /// uncompressed size, because a replica that refills from the log stores them without a rate
+    /// limit.
     pub bytes: usize,
-    /// Like `bytes`, since the replica has started.
+    /// Like `bytes`, but counted since the replica started.
     pub total_bytes: u64,
-    /// The store is being synced so that the log can go. Nothing is applied until that is over.
+    /// Whether the store is being synced so that the log can be deleted. No entry is applied until
+    /// the sync has finished.
     pub is_frozen: bool,
-    /// When the replica was last seen up to date with a leader. For an idle one, up to a second in
-    /// the future.
+    /// When the replica was last known to be up to date with a leader. For an idle replica, the
+    /// time may be up to a second in the future.
     pub current_at: Option<Time>,
-    /// The replica has led without a quorum, and has not been up to date since.
+    /// Whether the replica has led without a quorum, and has not been up to date since.
     pub is_isolated: bool,
     /// When `current_at` was last set after a replay, a catch-up or a repair.
     pub whole_since: Time,
     pub digest: ReplicaDigest,
     /// When the meta leader was last known to have no newer configuration.
     pub confirmed_at: Option<Time>,
-    /// The configuration has changed: under a Go leader, a snapshot is due.
+    /// Whether the configuration has changed. Under a Go leader, a snapshot is then due.
     pub is_updated: bool,
 }
 
 impl Progress {
-    /// Whether a record is one that the replica has missed, and has received since its start.
+    /// Returns whether a record refills the replica: the replica missed the record, and has
+    /// received it since startup.
     fn is_refilled_by(&self, record: &Record) -> bool {
         self.current_at.is_none() && record.entry.position().index > self.replayed_through
     }
 }
 
-/// What a job does to a replica's store.
+/// The purpose of a running job on a replica's store.
 pub(super) enum StoreJob {
     /// A purge or a deletion, with its request.
     Removal(StreamCall, ClientRequest),
-    /// It follows the snapshot that is being installed.
+    /// The job makes the store match the snapshot that is being installed.
     Snapshot,
-    /// It repairs, or follows a snapshot that a newer one has replaced.
+    /// The job repairs the store, or works on a snapshot that a newer snapshot has replaced.
     Other,
 }
 
@@ -108,7 +114,7 @@ enum EntryOutcome {
     Stalled,
 }
 
-/// Whether a replica must wait for a job that loads blocks before it stores `message`.
+/// Returns whether a replica must wait for a job that loads blocks before it stores `message`.
 pub(super) fn awaits_blocks(
     stream: StreamId,
     message: &ReplicatedMessage,
@@ -121,7 +127,8 @@ pub(super) fn awaits_blocks(
     })
 }
 
-/// Whether a replica may lack the ids of messages up to `last`, and has a leader that can send them.
+/// Returns whether a replica may lack the message ids up to `last`, and has a leader that can send
+/// the ids.
 fn can_fetch_ids(
     group: GroupId,
     stream: StreamId,
@@ -135,7 +142,7 @@ fn can_fetch_ids(
 }
 
 impl StreamReplica {
-    /// Whether the next record can be applied.
+    /// Returns whether the next record can be applied.
     pub(in crate::shard::replica) fn can_apply(&self, engine: &Shard) -> bool {
         self.failure().is_none()
             && self.is_idle()
@@ -143,7 +150,8 @@ impl StreamReplica {
             && engine.can_apply(self.stream)
     }
 
-    /// Queues a snapshot for a replica to install, and drops its unfinished record and catch-up.
+    /// Queues a snapshot for the replica to install, and drops the replica's unfinished record and
+    /// catch-up.
     pub(super) fn restore(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
         self.end_catch_up(cx);
         self.progress.unfinished = None;
@@ -168,7 +176,8 @@ impl StreamReplica {
         }
     }
 
-    /// Stops applying entries to a replica: the next ones may build on what is missing.
+    /// Stops applying entries to a replica after an error, because later entries may depend on the
+    /// failed entry.
     pub(super) fn fail(&mut self, error: String, cx: &mut ClusterContext<'_>) {
         let error = match std::mem::take(&mut self.fault) {
             Fault::Stopped { error: first, .. } => first,
@@ -197,7 +206,7 @@ impl StreamReplica {
         }
     }
 
-    /// Whether [`StreamReplica::resume`] would get further.
+    /// Returns whether [`StreamReplica::resume`] would make progress.
     pub(in crate::shard::replica) fn can_resume(&self, engine: &Shard) -> bool {
         self.failure().is_none()
             && self.progress.job.is_none()
@@ -206,7 +215,7 @@ impl StreamReplica {
             && engine.can_apply(self.stream)
     }
 
-    /// Goes on with what has stalled the replica.
+    /// Continues the work on which the replica has stalled.
     pub(in crate::shard::replica) fn resume(&mut self, cx: &mut ClusterContext<'_>) {
         self.resume_step(cx);
         if self.is_idle() {
@@ -240,13 +249,14 @@ impl StreamReplica {
         }
     }
 
-    /// Has the store follow the snapshot, and then starts to fetch the messages that the store lacks.
+    /// Makes the store match the snapshot, and then starts to fetch the messages that the store
+    /// lacks.
     fn install(&mut self, cx: &mut ClusterContext<'_>) {
         let Phase::Installing(installation) = &mut self.phase else { return };
         let Installation { snapshot, followed } = &mut **installation;
         let stream = self.stream;
         if can_fetch_ids(self.id, stream, snapshot.last, cx) {
-            // They come with a catch-up, so an empty stream must leave a sequence to fetch.
+            // The ids come with a catch-up, so an empty stream must leave a sequence to fetch.
             snapshot.first = snapshot.first.min(snapshot.last);
         }
 
@@ -270,8 +280,8 @@ impl StreamReplica {
         }
     }
 
-    /// Applies a record's entries to a replica, starting at `from`. Returns whether all were
-    /// applied.
+    /// Applies a record's entries to a replica, starting at `from`. Returns whether all entries
+    /// were applied.
     pub(in crate::shard::replica) fn apply(
         &mut self,
         record: &Arc<Record>,
@@ -325,8 +335,8 @@ impl StreamReplica {
         next.is_none()
     }
 
-    /// Applies one entry, and adds the uncompressed size of its message to `message_bytes`. One
-    /// that `refills` the replica needs room in the write budget.
+    /// Applies one entry, and adds the uncompressed size of the entry's message to `message_bytes`.
+    /// An entry that `refills` the replica needs room in the write budget.
     fn apply_entry(
         &mut self,
         entry: &Entry,
@@ -362,7 +372,8 @@ impl StreamReplica {
         if let (Some(absences), Ok(op)) = (&mut self.progress.absences, &op) {
             absences.record(op);
         }
-        // Who replies is decided now: the leader may have changed when the store's job ends.
+        // Decide now which server replies, because the leader may have changed when the store's job
+        // ends.
         if role == Role::Follower
             && let Ok(
                 StreamOp::Delete(Delete { requested, .. })
@@ -449,7 +460,7 @@ impl StreamReplica {
     fn not_applied(&mut self, why: NotApplied, cx: &mut ClusterContext<'_>) -> EntryOutcome {
         match why {
             NotApplied::Missing(last) if self.phase.is_applying() => self.start_catch_up(last, cx),
-            // A snapshot or a repair has begun during the entry's job, and comes first.
+            // A snapshot or a repair began during the entry's job, and takes precedence.
             NotApplied::Missing(_) => {}
             NotApplied::Failed(error) => self.store_failed(&error, cx),
             NotApplied::Limits(limits) => self.enforce_limits(limits, cx),
@@ -458,7 +469,7 @@ impl StreamReplica {
         EntryOutcome::Stalled
     }
 
-    /// Starts to give a replica's store other limits.
+    /// Starts to enforce new limits on a replica's store.
     pub(super) fn enforce_limits(&mut self, limits: Limits, cx: &mut ClusterContext<'_>) {
         if let Err(error) =
             cx.with_stream(self.stream, |it, cx| it.enforce_limits(limits, cx)).unwrap_or(Ok(()))
@@ -535,8 +546,7 @@ impl StreamReplica {
         EntryOutcome::Began
     }
 
-    /// Takes the result of a job on the store. A purge or deletion that has failed is applied
-    /// again.
+    /// Handles the result of a job on the store. A failed purge or deletion is applied again.
     pub(in crate::shard::replica) fn end_job(
         &mut self,
         event: ShardEvent,
@@ -562,7 +572,7 @@ impl StreamReplica {
         }
     }
 
-    /// Replies to the client that asked for a purge or a deletion, if there is one.
+    /// Replies to the client that requested a purge or a deletion, if any.
     fn reply(
         call: StreamCall,
         requested: &ClientRequest,
@@ -592,7 +602,8 @@ impl StreamReplica {
 enum Role {
     /// The leader that proposed the entries.
     Leader,
-    /// A newly elected leader that commits the former leader's last entries, or that former leader.
+    /// A newly elected leader that commits the former leader's last entries, or the former leader
+    /// itself.
     Successor,
     Follower,
 }

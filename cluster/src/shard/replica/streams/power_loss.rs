@@ -1,15 +1,17 @@
-//! How a stream with a `sync_interval` goes on after all its logs may have lost committed entries.
+//! Recovers a stream with a `sync_interval` after all its logs may have lost committed entries.
 //!
-//! Others have kept what came of those entries: consumers, copies and clients know their sequences,
-//! and each store may have any part of their changes. The log then gets:
+//! The effects of the lost entries survive elsewhere: consumers, copies of the stream and clients
+//! know their sequences, and each store may have any part of their changes. The leader therefore
+//! appends the following to the log:
 //!
-//! 1. A [loss notice](crate::raft::Raft::set_loss_notice), at which replicas cut their stores back.
-//! 2. The leader's [`StoreTail`], and a gap over every sequence that may have been given out.
-//! 3. The leader's state. Followers remove what it lacks, and [repair](super::repair) the rest.
+//! 1. A [loss notice](crate::raft::Raft::set_loss_notice), at which replicas truncate their stores.
+//! 2. The leader's [`StoreTail`], and a gap over every sequence that may have been assigned.
+//! 3. The leader's state. Followers remove the messages that the state lacks, and
+//!    [repair](super::repair) the rest.
 //!
-//! Invariant: from the notice to the state, a replica serves nobody and takes no snapshot. So a
-//! leader that is elected in between finds the notice, and begins with step 2.
-//! A tail that no log may have is [saved](SavedTail) before the store is cut.
+//! Invariant: between the notice and the state, a replica serves no client and takes no snapshot. A
+//! leader that is elected in between therefore finds the notice, and begins with step 2. A tail
+//! that may be in no log is [saved](SavedTail) before the store is truncated.
 
 use super::StreamReplica;
 use super::catchup::CatchUp;
@@ -28,21 +30,22 @@ use jetstream::store::error::StoreResult;
 use jetstream::stream::{StoreTail, Stream};
 use std::sync::{Arc, OnceLock};
 
-/// How long a follower waits for the state while it has a leader. A Go server sends none.
+/// How long a follower that has a leader waits for the leader's state. A Go server sends no state.
 const MAX_WAIT: Time = Time::from_secs(20);
-/// More than a stream stores between two snapshots, which are synced.
+/// The maximum size of a tail, which is more than a stream stores between two snapshots. The store
+/// is synced at each snapshot.
 const MAX_TAIL_BYTES: usize = 48 << 20;
 
-/// A replica's progress in recovering from a power loss; see the module.
+/// A replica's progress in recovering from a power loss.
 #[derive(Default)]
 pub(super) struct LossRecovery {
     phase: Phase,
-    /// The tail must be read before replay changes the store.
+    /// Whether the tail must be read before replay changes the store.
     wants_tail: bool,
-    /// Filled by a job, and kept until the replica is current.
+    /// The store's tail, which a job reads. The tail is kept until the replica is current.
     tail: Option<Arc<OnceLock<StoreResult<StoreTail>>>>,
-    /// The log was damaged at this start or at one that has saved a tail, and the replica has not
-    /// been current since.
+    /// Whether the log was corrupt at this startup, or at an earlier startup that saved a tail, and
+    /// the replica has not been current since.
     is_suspect: bool,
 }
 
@@ -57,32 +60,34 @@ enum Phase {
         /// The term in which this server has proposed the gap.
         skipped_in: Option<Term>,
     },
-    /// The state is applied. A snapshot is due, so that no replay cuts the store back again.
+    /// The state is applied. A snapshot is due, so that no replay truncates the store again.
     Closed,
 }
 
 impl LossRecovery {
-    /// Whether the replica is between the notice and the state.
+    /// Returns whether the replica has applied the loss notice but not yet the leader's state.
     pub(super) fn is_open(&self) -> bool {
         matches!(self.phase, Phase::Open { .. })
     }
 
-    /// Whether the steps are under way, or may yet begin.
+    /// Returns whether the recovery is in progress or may still begin.
     pub(super) fn is_pending(&self) -> bool {
         self.is_suspect || self.phase != Phase::Idle
     }
 
-    /// Records that a notice is applied.
+    /// Records that a loss notice has been applied.
     pub(super) fn open(&mut self, now: Time) {
         self.phase = Phase::Open { since: now, skipped_in: None };
     }
 
-    /// Records that a leader's snapshot has come, which may stand for all three steps.
+    /// Records that a leader's snapshot has arrived, which may replace all three steps of the
+    /// recovery.
     pub(super) fn log_replaced(&mut self) {
         self.phase = Phase::Idle;
     }
 
-    /// Records that `stream` installs a snapshot. Returns whether that is the state of step 3.
+    /// Records that `stream` installs a snapshot. Returns whether the snapshot is the leader's
+    /// state from step 3 of the recovery.
     pub(super) fn close_with(&mut self, snapshot: &ReplicatedState, stream: &Stream) -> bool {
         let closes = self.is_open() && snapshot.last == stream.position();
         if closes {
@@ -92,20 +97,22 @@ impl LossRecovery {
     }
 }
 
-/// Whether a stream acknowledges messages that a power loss can take from its files.
+/// Returns whether a stream acknowledges messages before they are synced, so that a power loss can
+/// remove them from its files.
 fn syncs_late(stream: &Stream) -> bool {
     stream.config().storage == StorageType::File && stream.guarantees().commit.interval().is_some()
 }
 
 impl StreamReplica {
-    /// Whether a power loss may have left the replica different from its leader.
+    /// Returns whether a power loss may have left the replica different from its leader.
     pub(crate) fn recovers_from_loss(&self) -> bool {
         self.loss.is_pending()
     }
 
-    /// Whether a peer may catch up from this replica while it does not lead. After a power loss, a
-    /// copy would lack both the tail and what that has replaced. Without such a tail, a replica
-    /// under repair must serve: it cannot lead, and waits for that peer.
+    /// Returns whether a peer may catch up from this replica while the replica does not lead. After
+    /// a power loss, a copy would lack both the tail and the messages that the tail has replaced.
+    /// If the stream replaces no messages, a replica under repair must serve the peer, because the
+    /// replica cannot lead and is waiting for that peer.
     pub(crate) fn is_fit_to_copy(&self, stream: &Stream) -> bool {
         let awaits_repair = self.phase.catch_up().is_some_and(CatchUp::is_repair);
         !self.recovers_from_loss() || (awaits_repair && !stream.replaces_messages())
@@ -115,7 +122,8 @@ impl StreamReplica {
         SavedTail::of(cx.engine.files(), &self.account, &self.name, cx.now)
     }
 
-    /// Called when the log is open, before any election or replay.
+    /// Prepares for a possible power loss recovery. Call this when the log is open, before any
+    /// election or replay.
     pub(super) fn prepare_for_loss(&mut self, cx: &mut ClusterContext<'_>) {
         if let Some(stream) = cx.engine.stream(self.stream).filter(|it| syncs_late(it)) {
             self.loss.wants_tail = stream.replaces_messages();
@@ -125,7 +133,7 @@ impl StreamReplica {
         }
     }
 
-    /// Whether the next entry must wait until a job has read the store's tail.
+    /// Returns whether the next entry must wait until a job has read the store's tail.
     pub(super) fn awaits_tail(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         if !self.loss.wants_tail {
             return false;
@@ -160,7 +168,8 @@ impl StreamReplica {
         self.loss.wants_tail
     }
 
-    /// The periodic part: follows the configuration, and ends what nobody needs any more.
+    /// Runs the periodic check: follows changes of the configuration, and ends a recovery that is
+    /// no longer needed or has timed out.
     pub(super) fn check_loss(&mut self, cx: &mut ClusterContext<'_>) {
         let is_exposed = cx.engine.stream(self.stream).is_some_and(syncs_late);
         cx.groups.set_loss_notice(self.id, is_exposed.then_some(LOSS_NOTICE));
@@ -191,12 +200,13 @@ impl StreamReplica {
         self.recover_from_loss(cx);
     }
 
-    /// Forgets the tail of a replica that is current, unless its store is busy.
+    /// Forgets the tail of a replica that is current. Does nothing if the store is busy.
     fn end_loss_recovery(&mut self, cx: &mut ClusterContext<'_>) {
         let saved = self.loss.is_suspect.then(|| self.saved_tail(cx));
         if let Some(saved) = saved.filter(SavedTail::may_exist) {
             let retire = move |store: &mut dyn Store| {
-                // The store keeps its own error, and the next start retires a copy that stays.
+                // The store records its own error, and the next startup retires a saved tail that
+                // remains.
                 let _ = saved.retire(store);
                 None
             };
@@ -207,7 +217,7 @@ impl StreamReplica {
         self.loss = LossRecovery::default();
     }
 
-    /// Takes the next step, if the replica has applied the last one.
+    /// Takes the next step of the recovery, if the replica has applied the previous step.
     pub(super) fn recover_from_loss(&mut self, cx: &mut ClusterContext<'_>) {
         let awaits_absences = self.loss.phase == Phase::Closed && self.has_absences();
         if self.loss.phase == Phase::Idle || awaits_absences || !self.can_apply(cx.engine) {
@@ -230,7 +240,8 @@ impl StreamReplica {
         let raft = cx.groups.raft(self.id);
         let has_applied_all = raft.is_some_and(|raft| raft.progress().1 == raft.last().index);
         let Some(Lead { term, .. }) = self.lead.filter(|_| has_applied_all) else { return };
-        // A store that is older than its log begins with its state, as without a loss.
+        // If the store predates its log, propose the store's state first, as would happen without a
+        // loss.
         if stream.is_ahead_of_log() || *skipped_in == Some(term) {
             return self.propose_state(term, cx);
         }

@@ -1,10 +1,10 @@
-//! A replica whose disk refuses to read a block. It still applies its log and counts towards the
-//! quorum, but leaves consumers, gets and catch-ups to the other replicas.
+//! Handles a replica whose disk fails to read a block. The replica still applies its log and counts
+//! towards the quorum, but leaves consumers, gets and catch-ups to the other replicas.
 //!
-//! No reader is left then to notice that the disk works again, so the replica itself retries the
+//! No reader then remains to notice that the disk works again, so the replica itself retries the
 //! block.
 //!
-//! Invariant: a single failed read moves no leader.
+//! Invariant: a single failed read never causes a leadership transfer.
 
 use super::state::Lead;
 use super::{StreamReplica, StreamReplicas};
@@ -17,30 +17,35 @@ use jetstream::shard::Level;
 use jetstream::store::Store;
 use jetstream::stream::Stream;
 
-/// What each retry adds to the time until the next one, and the most that this becomes. A bad disk
-/// may take seconds to fail, during which the replica applies nothing.
+/// The amount by which each retry lengthens the delay before the next retry, up to
+/// `MAX_RETRY_INTERVAL`. A bad disk may take seconds to fail, during which the replica applies
+/// nothing.
 const RETRY_STEP: Time = Time::from_millis(1_500);
 const MAX_RETRY_INTERVAL: Time = Time::from_secs(20);
-/// A failure is lasting once this many retries have begun: all but the last of them have failed.
+/// A failure counts as persistent when this many retries have begun, which means that all but the
+/// last retry have failed.
 const LASTING_AFTER: u32 = 3;
-/// The least and the most that a replica leads before it hands over. The time doubles with each
-/// hand-over, because the others may be unable to read too, and publishers need a leader.
+/// The minimum time that a replica leads before it transfers the leadership. The time doubles with
+/// each transfer, up to `MAX_TENURE`, because the other replicas may be unable to read too, and
+/// publishers need a leader.
 const MIN_TENURE: Time = Time::from_secs(1);
 const MAX_TENURE: Time = Time::from_secs(60);
-/// The replicas that a shard reports at a time. If there are more, they take turns.
+/// The maximum number of replicas that a shard reports at a time. If there are more, the replicas
+/// take turns.
 const MAX_REPORTED: usize = 128;
 
-/// A failed read, until a retry succeeds.
+/// The state of a failed read, kept until a retry succeeds.
 pub(super) struct ReadFailure {
     retries: u32,
     retry_due: Time,
-    /// How long after its election the replica hands over.
+    /// How long after its election the replica transfers the leadership.
     tenure: Time,
-    /// The time of the last election whose leadership it has handed over.
+    /// The time of the last election after which the replica transferred the leadership.
     handed_over: Option<Time>,
 }
 
-/// Puts the replicas that still cannot read into the server's status, so that consumers leave them.
+/// Adds the replicas that still cannot read to the server's status, so that consumers leave these
+/// replicas.
 pub(in crate::shard::replica) fn report(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
     let mut groups = std::mem::take(&mut cx.work.unreadable);
     groups.retain(|id| streams.get(id).is_some_and(StreamReplica::cannot_read));
@@ -58,12 +63,13 @@ pub(in crate::shard::replica) fn report(streams: &StreamReplicas, cx: &mut Clust
 }
 
 impl StreamReplica {
-    /// Whether reading a block has failed for seconds.
+    /// Returns whether reading a block has kept failing for several seconds.
     pub(crate) fn cannot_read(&self) -> bool {
         self.read_failure.as_ref().is_some_and(|it| it.retries >= LASTING_AFTER)
     }
 
-    /// Retries the block that the store could not read, and hands over if the failure lasts.
+    /// Retries the block that the store could not read, and transfers the leadership if the failure
+    /// persists.
     pub(super) fn check_reads(&mut self, cx: &mut ClusterContext<'_>) {
         let could_not_read = self.cannot_read();
         self.retry_read(cx);
@@ -114,7 +120,7 @@ impl StreamReplica {
         }
 
         let retry = move |store: &mut dyn Store| {
-            // The store keeps the outcome.
+            // The store records the outcome.
             let _ = store.scrub(first);
             None
         };

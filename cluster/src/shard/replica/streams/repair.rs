@@ -1,19 +1,20 @@
-//! Repair of a damaged replica from its peers.
+//! Repairs a damaged replica from its peers.
 //!
-//! A repair is a catch-up for just the lost range. The replica applies no entries meanwhile, and a
-//! peer answers only when it has applied at least as many: so the peer has no message that this
-//! replica has deleted.
+//! A repair is a catch-up for only the lost range. The replica applies no entries meanwhile, and a
+//! peer answers only when it has applied at least as many entries. The peer therefore has no
+//! message that this replica has deleted.
 //!
-//! The replica asks its peers in turn: the leader on the sync subject, which a Go server
-//! understands too, and the others on `$JSC.REPAIR.<peer id>`. So replicas with damage in different
-//! places repair each other without a leader.
+//! The replica asks its peers in turn: the leader on the sync subject, which a Go server also
+//! understands, and the other peers on `$JSC.REPAIR.<peer id>`. Replicas that are damaged in
+//! different places can therefore repair each other without a leader.
 //!
-//! A peer that is behind may in turn wait for this replica, which does not lead while it is
-//! damaged. So that peer says which messages it cannot supply however far it applies its log. If it
-//! catches up and nobody leads, it goes on from this replica's store, and can then supply the rest.
+//! A lagging peer may itself be waiting for this replica, which does not lead while it is damaged.
+//! Such a peer therefore reports which messages it cannot supply, however much of its log it
+//! applies. If the peer is catching up and the group has no leader, the peer continues from this
+//! replica's store, and can then supply the rest.
 //!
 //! Invariant: a sequence counts as unrecoverable only when every other member or assigned peer, if
-//! there is any, has lost it too or has yet to fetch it.
+//! there is any, has also lost the sequence or has not fetched it yet.
 
 use super::StreamReplica;
 use super::catchup::SyncRequest;
@@ -32,36 +33,38 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The prefix of the subjects on which followers receive repair requests.
 pub(crate) const PREFIX: &str = "$JSC.REPAIR.";
-/// Sequences that one request spans.
+/// The maximum number of sequences that one request spans.
 const SPAN: u64 = 4_096;
-/// The first byte of a message by which a peer says that it has lost a sequence too; no log has
-/// this operation.
+/// The first byte of a message in which a peer reports that it has also lost a sequence. No log
+/// contains this operation.
 const ALSO_LOST: u8 = 0xff;
-/// The first byte of a message with the first and the last sequence that a peer has yet to fetch.
-/// They are neither in its store nor in its log. A last byte is 1 if the peer's files may come back.
+/// The first byte of a message with the first and the last sequence that a peer has not fetched
+/// yet. These messages are neither in the peer's store nor in its log. The final byte is 1 if the
+/// peer's files may come back.
 const UNFETCHED: u8 = 0xfe;
-/// How long [`UNFETCHED`] counts: enough to ask all peers. The sender may fetch from another one.
+/// How long an [`UNFETCHED`] reply is valid, which is long enough to ask all peers. The reply
+/// expires because its sender may fetch the messages from another peer.
 const UNFETCHED_FOR: Time = Time::from_secs(10);
 
 /// Counters of repairs and the scrub since the server started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCounts {
-    /// Times that a replica was found damaged.
+    /// The number of times that a replica was found damaged.
     pub damaged: u64,
-    /// Messages restored from peers.
+    /// The number of messages restored from peers.
     pub restored: u64,
-    /// Messages that all replicas had lost.
+    /// The number of messages that all replicas had lost.
     pub unrecoverable: u64,
-    /// Bytes that the scrub has read.
+    /// The number of bytes that the scrub has read.
     pub scrubbed_bytes: u64,
-    /// Parts of streams whose digests a follower has compared with its leader's.
+    /// The number of stream parts whose digests a follower has compared with its leader's digests.
     pub compared: u64,
-    /// Compared parts whose digests differed from the leader's.
+    /// The number of compared parts whose digests differed from the leader's digests.
     pub mismatched: u64,
 }
 
 impl RepairCounts {
-    /// The sum of two shards' counters.
+    /// Returns the sum of two shards' counters.
     #[must_use]
     pub fn with_shard(self, other: RepairCounts) -> RepairCounts {
         RepairCounts {
@@ -75,26 +78,27 @@ impl RepairCounts {
     }
 }
 
-/// A repair under way.
+/// A repair in progress.
 #[derive(Default)]
 pub(crate) struct Repair {
     /// The peer that was asked last.
     pub peer: Option<PeerId>,
-    /// The first sequence of the last request. Once that is settled, the next request is due.
+    /// The first sequence of the last request. When that sequence is settled, the next request is
+    /// due.
     pub asked_from: StreamSequence,
-    /// The peers that have lost a sequence too.
+    /// For each lost sequence, the peers that have also lost it.
     also_lost: BTreeMap<StreamSequence, BTreeSet<PeerId>>,
-    /// What the peers that catch up have yet to fetch.
+    /// The ranges that peers in a catch-up have not fetched yet.
     unfetched: UnfetchedByPeer,
     pub restored: u64,
     unrecoverable: u64,
 }
 
-/// A peer's last [`UNFETCHED`].
+/// A peer's latest [`UNFETCHED`] reply.
 pub(super) struct Unfetched {
     first: u64,
     last: u64,
-    /// The peer has started without its files.
+    /// Whether the peer has started without its files.
     misses_files: bool,
     expires: Time,
 }
@@ -117,7 +121,7 @@ impl Unfetched {
     }
 }
 
-/// What each peer has last said that it has yet to fetch.
+/// The range that each peer last reported as not fetched yet.
 #[derive(Default)]
 pub(super) struct UnfetchedByPeer(BTreeMap<PeerId, Unfetched>);
 
@@ -126,8 +130,8 @@ impl UnfetchedByPeer {
         self.0.insert(peer, unfetched);
     }
 
-    /// Drops the reply of a peer that is asked again: it is silent while it stores what it has
-    /// fetched.
+    /// Drops the reply of a peer that is being asked again, because a peer stays silent while it
+    /// stores the messages that it has fetched.
     pub(super) fn forget(&mut self, peer: Option<PeerId>) {
         self.0.retain(|other, _| Some(*other) != peer);
     }
@@ -136,17 +140,18 @@ impl UnfetchedByPeer {
         self.0.retain(|_, it| now < it.expires);
     }
 
-    /// Whether all `peers` have yet to fetch all sequences from `first` to `last`.
+    /// Returns whether none of the `peers` has fetched any sequence from `first` to `last`.
     pub(super) fn covers(&self, peers: &[PeerId], first: u64, last: u64) -> bool {
         self.common_to(peers).is_some_and(|(from, to)| from <= first && last <= to)
     }
 
-    /// Whether a peer has started without its files.
+    /// Returns whether any peer has started without its files.
     pub(super) fn has_missing_files(&self) -> bool {
         self.0.values().any(|it| it.misses_files)
     }
 
-    /// The first and the last sequence that all `peers` have yet to fetch: without peers, any.
+    /// Returns the first and the last sequence that none of the `peers` has fetched, or `None` if a
+    /// peer has not replied. Without peers, the range covers all sequences.
     fn common_to(&self, peers: &[PeerId]) -> Option<(u64, u64)> {
         peers.iter().try_fold((0_u64, u64::MAX), |(first, last), peer| {
             self.0.get(peer).map(|it| (first.max(it.first), last.min(it.last)))
@@ -154,24 +159,25 @@ impl UnfetchedByPeer {
     }
 }
 
-/// The peer whose turn comes after that of `last`, in the order of their ids.
+/// Returns the peer that follows `last` in the order of ids, wrapping around.
 pub(super) fn next_peer(peers: &[PeerId], last: Option<PeerId>) -> Option<PeerId> {
     let peers = || peers.iter().copied();
     peers().filter(|peer| Some(*peer) > last).min().or(peers().min())
 }
 
-/// The subject on which a follower receives repair requests.
+/// Returns the subject on which a follower receives repair requests.
 pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
 }
 
-/// The message by which a peer says that it has lost `sequence` too.
+/// Encodes the message in which a peer reports that it has also lost `sequence`.
 pub(crate) fn also_lost(sequence: StreamSequence) -> Bytes {
     [&[ALSO_LOST][..], &sequence.get().to_le_bytes()].concat().into()
 }
 
-/// The range that a replica requests next. Replay restores lost messages after its position, unless
-/// the replica is already up to date.
+/// Returns the range of lost messages that a replica requests next, if any. Unless the replica
+/// `is_up_to_date`, the range ends at the replica's position, because replay restores the lost
+/// messages after that position.
 pub(crate) fn wanted(
     stream: &Stream,
     is_up_to_date: bool,
@@ -183,14 +189,15 @@ pub(crate) fn wanted(
 }
 
 impl Repair {
-    /// Records who gets the next request.
+    /// Records the peer that gets the next request.
     pub(super) fn ask(&mut self, peer: Option<PeerId>) {
         self.peer = peer;
         self.unfetched.forget(peer);
     }
 
-    /// Decodes what the peer has sent, and gives up what none of the `others` can supply, if they
-    /// are known. For `is_up_to_date` see [`wanted`].
+    /// Decodes the peer's replies into repairs. If the `others` (the remaining peers) are known,
+    /// also gives up the messages that none of them can supply. For `is_up_to_date`, see
+    /// [`wanted`].
     pub(crate) fn read(
         &mut self,
         stream: &mut Stream,
@@ -237,7 +244,7 @@ impl Repair {
             && let Some((first, last)) = others.and_then(|all| self.unfetched.common_to(all))
         {
             let last = if is_up_to_date { last } else { last.min(stream.position().get()) };
-            // A store that cannot tell gives nothing up.
+            // If the store cannot list its lost messages, give up nothing.
             let Ok(lost) = stream.store().with(|store| store.lost_between(first, last)) else {
                 return repairs;
             };
@@ -249,7 +256,7 @@ impl Repair {
         repairs
     }
 
-    /// Whether a peer has said that it cannot supply a message.
+    /// Returns whether a peer has said that it cannot supply a message.
     fn lacks(&self, peer: PeerId, sequence: u64) -> bool {
         self.also_lost.get(&StreamSequence::new(sequence)).is_some_and(|it| it.contains(&peer))
             || self.unfetched.covers(&[peer], sequence, sequence)
@@ -257,7 +264,8 @@ impl Repair {
 }
 
 impl StreamReplica {
-    /// The peers that may have what this replica has lost; `None` without a repair or an open log.
+    /// Returns the peers that may have the messages that this replica has lost. Returns `None` if
+    /// no repair is running or the log is not open.
     pub(super) fn repair_peers(&self, cx: &ClusterContext<'_>) -> Option<Vec<PeerId>> {
         if !self.phase.catch_up()?.is_repair() {
             return None;
@@ -265,25 +273,27 @@ impl StreamReplica {
         self.other_peers(cx)
     }
 
-    /// The other servers that may have messages of the stream; `None` without an open log.
+    /// Returns the other servers that may have messages of the stream. Returns `None` if the log is
+    /// not open or the stream is not assigned.
     pub(super) fn other_peers(&self, cx: &ClusterContext<'_>) -> Option<Vec<PeerId>> {
         let raft = cx.groups.raft(self.id)?;
         let group = &cx.meta.assignments().stream(&self.account, &self.name)?.assignment.group;
 
-        // Only a leader takes these out of the members, and there may be none before the repair.
+        // Only a leader removes such peers from the members, and the group may have no leader
+        // before the repair.
         let is_removed = |peer: &PeerId| {
             !group.has(*peer) && group.desired.iter().any(|it| it.removed.contains(peer))
         };
-        // A peer has its copy before it becomes a member, and until it leaves the assignment. And
-        // this log may not name all members.
+        // A peer has its copy before it becomes a member, and keeps the copy until it leaves the
+        // assignment. Also, this log may not name all members.
         let mut peers = raft.members().peers.clone();
         peers.extend_from_slice(&group.peers);
         peers.retain(|peer| *peer != cx.own && !is_removed(peer));
         Some(peers)
     }
 
-    /// Replies to a direct request that this replica is too far behind to serve, if it waits for a
-    /// peer itself.
+    /// Replies to a direct request that this replica is too far behind to serve, if the replica is
+    /// itself waiting for a peer. The reply lists the messages that this replica cannot supply.
     pub(in crate::shard::replica) fn decline(
         &mut self,
         request: &SyncRequest,
@@ -294,7 +304,7 @@ impl StreamReplica {
             return;
         }
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
-        // The wanted messages may be among those that it is about to store.
+        // The requested messages may be among the messages that this replica is about to store.
         if catch_up.has_entries() || !cx.engine.can_apply(self.stream) {
             return;
         }
@@ -365,7 +375,7 @@ impl StreamReplica {
             let cause = format!("Messages that are damaged on all replicas: {unrecoverable}.");
             cx.record_damage(self.stream, Kind::MessagesLost, cause);
             if cx.groups.raft(self.id).is_some_and(|raft| raft.leader().is_none()) {
-                // No other member is complete, so none has taken over.
+                // No other member is complete, so no other member has taken over the leadership.
                 cx.with_raft(self.id, |raft, time, _| raft.campaign(time));
             }
         }
@@ -376,7 +386,8 @@ impl StreamReplica {
         self.advise_repair("REPLICA_REPAIRED", facts, cx);
     }
 
-    /// Compares a follower's digest with its leader's; logs, counts and announces a difference.
+    /// Compares a follower's digest with its leader's digest. Logs, counts and announces a
+    /// difference.
     pub(super) fn compare_digest(&mut self, part: u64, hash: u64, cx: &mut ClusterContext<'_>) {
         if self.leads() {
             return;
@@ -402,7 +413,8 @@ impl StreamReplica {
         self.advise_repair("REPLICA_DIVERGED", facts, cx);
     }
 
-    /// Publishes an advisory of our own in the stream's account and in the system account.
+    /// Publishes a repair advisory, which is specific to our server, in the stream's account and in
+    /// the system account.
     fn advise_repair(
         &self,
         kind: &str,

@@ -6,12 +6,12 @@ use jetstream::store::deletes::{DeleteBlock, ReplicatedState};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// A set of sequences: the end of each run, which is exclusive, by the start of the run.
+/// A set of sequences, stored as a map from the start of each run to its exclusive end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Runs(BTreeMap<u64, u64>);
 
 impl FromIterator<Range<u64>> for Runs {
-    /// The ranges must not overlap.
+    /// Builds a set from ranges, which must not overlap.
     fn from_iter<T: IntoIterator<Item = Range<u64>>>(ranges: T) -> Runs {
         let ranges = ranges.into_iter().filter(|range| !range.is_empty());
         Runs(ranges.map(|range| (range.start, range.end)).collect())
@@ -31,7 +31,7 @@ impl Runs {
         self.0.last_key_value().map(|(_, end)| end - 1)
     }
 
-    /// The lowest member that is not below `sequence`.
+    /// Returns the lowest member at or above `sequence`, if any.
     pub(super) fn next_from(&self, sequence: u64) -> Option<u64> {
         match self.0.range(..=sequence).next_back() {
             Some((_, end)) if sequence < *end => Some(sequence),
@@ -49,7 +49,8 @@ impl Runs {
         }
     }
 
-    /// Removes the lowest `count` members, and returns a state that holds just those members.
+    /// Removes the lowest `count` members, and returns a state that holds only these members.
+    /// Returns `None` if the set is empty.
     pub(super) fn take_lowest(&mut self, mut count: u64) -> Option<ReplicatedState> {
         let first = *self.0.first_key_value()?.0;
         let mut deleted = Vec::new();
@@ -71,7 +72,8 @@ impl Runs {
     }
 }
 
-/// The sequences that have a message in `state`, which is the state of a file store.
+/// Returns the runs of sequences that have a message in `state`, which must be the state of a file
+/// store.
 pub(super) fn held(state: &ReplicatedState) -> impl Iterator<Item = Range<u64>> + '_ {
     let end = if state.messages == 0 { 0 } else { state.last.get().saturating_add(1) };
     let deleted = state.deleted.iter().flat_map(|block| -> Box<dyn Iterator<Item = _>> {
@@ -85,12 +87,12 @@ pub(super) fn held(state: &ReplicatedState) -> impl Iterator<Item = Range<u64>> 
     without(std::iter::once(state.first.get().max(1)..end), deleted)
 }
 
-/// The run of one sequence.
+/// Returns the run that contains only `sequence`.
 pub(super) fn single(sequence: u64) -> Range<u64> {
     sequence..sequence.saturating_add(1)
 }
 
-/// The parts of `runs` that are not `removed`. Both must ascend.
+/// Returns the parts of `runs` that are not in `removed`. Both inputs must be in ascending order.
 pub(super) fn without(
     runs: impl Iterator<Item = Range<u64>>,
     removed: impl Iterator<Item = Range<u64>>,

@@ -1,14 +1,18 @@
-//! A catch-up that no leader serves, although all peers run: each may wait for the same messages.
+//! Handles a catch-up that no leader serves although all peers are running, because every peer may
+//! be waiting for the same messages.
 //!
-//! The replica then asks its peers in turn, as a [`repair`] does. Each sends the part that it has,
-//! or says what it has yet to fetch. So all get the longest copy, and learn that nobody has the rest.
+//! The replica then asks its peers in turn, as a [`repair`] does. Each peer sends the part that it
+//! has, or reports which messages it has not fetched yet. All replicas thus get the longest copy,
+//! and learn that no replica has the rest.
 //!
-//! The stream then reports the loss and goes on, unless a replica has started without its files.
-//! Those files may come back, for example with a forgotten mount, and the snapshots of a stream that
-//! has gone on would empty them. The side file `refilling.db` keeps that fact over restarts.
+//! The stream then reports the loss and continues, unless a replica has started without its files.
+//! Such files may come back, for example when a forgotten volume is mounted, and the snapshots of a
+//! stream that had continued would empty them. The side file `refilling.db` records across restarts
+//! that the files are missing.
 //!
-//! Invariant: messages are given up only when every other member or assigned peer has yet to fetch
-//! them too, and no files can come back, or an operator has removed a peer or accepted the loss.
+//! Invariant: messages are given up only when no other member or assigned peer has fetched them
+//! either. In addition, either no files can come back, or an operator has removed a peer or
+//! accepted the loss.
 
 use super::catchup::SyncRequest;
 use super::repair::{self, Unfetched, UnfetchedByPeer};
@@ -27,10 +31,11 @@ use jetstream::stream::loss_acceptance;
 use jetstream::types::StreamSequence;
 use std::path::PathBuf;
 
-/// How long a replica waits for a leader before it asks its peers: longer than an election timeout.
+/// How long a replica waits for a leader before it asks its peers. This is longer than an election
+/// timeout.
 const ASK_PEERS_AFTER: Time = Time::from_secs(10);
 
-/// The state of a catch-up without a leader; see the module.
+/// The state of a catch-up that has no leader, and that asks the other peers instead.
 #[derive(Default)]
 pub(super) struct Unserved {
     /// When the replica begins to ask its peers.
@@ -46,23 +51,25 @@ pub(super) struct Unserved {
 struct Loss {
     first: u64,
     last: u64,
-    /// The [`loss_acceptance`] when that became known, which is that of an earlier loss.
+    /// The value of [`loss_acceptance`] when this loss became known. That value refers to an
+    /// earlier loss.
     earlier: Option<String>,
     consent: Option<Consent>,
 }
 
-/// Why a stream may go on without messages.
+/// The reason why a stream may continue without the lost messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Consent {
-    /// No replica misses its files, or an operator has removed the peer that had the messages.
+    /// No replica is missing its files, or an operator has removed the peer that had the messages.
     Implied,
-    /// An operator has accepted this very loss, so it is no problem to report.
+    /// An operator has accepted this specific loss, so the loss is not reported as a problem.
     Given,
 }
 
 impl Unserved {
-    /// Chooses who gets the next request: `preferred`, or else the peer whose turn it is. A replica
-    /// that waits for the operator leaves the shard's requests to other streams.
+    /// Chooses the peer for the next request: `preferred`, or else the next peer in turn. Returns
+    /// `None` if no peer is to be asked now. A replica that is waiting for the operator leaves the
+    /// shard's requests to other streams.
     pub(super) fn ask_next(&mut self, preferred: Option<PeerId>, now: Time) -> Option<PeerId> {
         let asks =
             self.asks_from <= now && self.loss.as_ref().is_none_or(|it| it.consent.is_some());
@@ -80,8 +87,8 @@ impl Unserved {
 }
 
 impl StreamReplica {
-    /// Called before the store follows `snapshot`. Records that the store's files are missing, or
-    /// recalls that fact from an earlier run.
+    /// Records that the store's files are missing, or recalls this fact from an earlier run. Call
+    /// this before the store is made to match `snapshot`.
     pub(super) fn record_missing_files(
         &mut self,
         snapshot: &ReplicatedState,
@@ -101,13 +108,14 @@ impl StreamReplica {
             return;
         }
         self.misses_files = true;
-        // A server that has lost its disk writes one for each stream, so the file is not synced.
+        // The file is not synced, because a server that has lost its disk writes such a file for
+        // every stream.
         if let Err(error) = write_new(disk, &path, &SideFile::Refilling.encode(&[])) {
             cx.out.log(Level::Warn, &format!("Could not write {}: {error}", path.display()));
         }
     }
 
-    /// Records that the replica has caught up, and needs its former files no more.
+    /// Records that the replica has caught up, and no longer needs its former files.
     pub(super) fn forget_missing_files(&mut self, cx: &mut ClusterContext<'_>) {
         let path = self.refilling_file(cx);
         if std::mem::take(&mut self.misses_files)
@@ -121,26 +129,29 @@ impl StreamReplica {
         SideFile::Refilling.path(&cx.engine.files().stream_dir(&self.account, &self.name))
     }
 
-    /// Whether the replica waits for a catch-up that no leader serves.
+    /// Returns whether the replica waits for a catch-up that no leader serves.
     pub(super) fn is_unserved(&self, cx: &ClusterContext<'_>) -> bool {
         self.phase.catch_up().is_some_and(|it| !it.is_repair())
             && self.failure().is_none()
             && !self.is_served(cx)
     }
 
-    /// The first and the last sequence that the replica waits for, if no peer has them either.
+    /// Returns the first and the last sequence that the replica is waiting for, if no peer has
+    /// these messages either.
     pub(super) fn missing_everywhere(&self) -> Option<(u64, u64)> {
         let loss = self.phase.catch_up()?.unserved.as_ref()?.loss.as_ref()?;
         Some((loss.first, loss.last))
     }
 
-    /// The last sequence of a peer's request that this replica can send during its own catch-up.
+    /// Returns the last sequence of a peer's request that this replica can send during its own
+    /// catch-up, or `None` if the replica can send nothing.
     pub(in crate::shard::replica) fn fetched_part(
         &self,
         request: &SyncRequest,
         cx: &ClusterContext<'_>,
     ) -> Option<StreamSequence> {
-        // An event may bring a snapshot that the log has, and the store has yet to follow.
+        // A pending event may bring a snapshot that is in the log but has not been applied to the
+        // store yet.
         if !self.is_unserved(cx) || cx.groups.has_events() {
             return None;
         }
@@ -152,8 +163,8 @@ impl StreamReplica {
             .then(|| StreamSequence::new(last))
     }
 
-    /// The periodic part. Returns whether the replica has stopped asking its peers, which keep to no
-    /// rate.
+    /// Runs the periodic check of a catch-up without a leader. Returns `true` if the replica has
+    /// just stopped asking its peers, whose transfers are not rate-limited.
     pub(super) fn check_unserved(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         let peers = if self.is_unserved(cx) { self.other_peers(cx) } else { None };
         let peers = peers.filter(|all| all.iter().all(|peer| cx.has_extensions(*peer)));
@@ -179,8 +190,8 @@ impl StreamReplica {
         false
     }
 
-    /// Records whether no peer has the rest of the catch-up. Returns its first and last sequence if
-    /// it is to be given up now.
+    /// Records whether no peer has the rest of the catch-up. Returns the first and the last
+    /// sequence of the rest, and the consent, if the messages must be given up now.
     fn review_loss(&mut self, cx: &ClusterContext<'_>) -> Option<(u64, u64, Consent)> {
         let assignment = &cx.meta.assignments().stream(&self.account, &self.name)?.assignment;
         let config = &assignment.stream.config;
@@ -206,7 +217,7 @@ impl StreamReplica {
         loss.consent.filter(|_| is_missing).map(|consent| (first, last, consent))
     }
 
-    /// Ends the catch-up with a gap, as a leader would that has removed these messages.
+    /// Ends the catch-up with a gap, as if a leader had removed these messages.
     fn give_up(&mut self, first: u64, last: u64, consent: Consent, cx: &mut ClusterContext<'_>) {
         let gap = StreamOp::Gap { first, count: (last - first).saturating_add(1) };
         let payload = match gap.encode() {
