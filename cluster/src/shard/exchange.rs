@@ -195,7 +195,7 @@ impl Shards {
         format!("{}{shard}", self.prefix)
     }
 
-    /// Whether this shard runs the meta group.
+    /// Returns whether this shard runs the meta group.
     pub(crate) fn is_meta_shard(&self) -> bool {
         self.shard.index == META_SHARD
     }

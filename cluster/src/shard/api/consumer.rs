@@ -146,9 +146,9 @@ impl<'a> ConsumerApi<'a> {
     }
 }
 
-/// Whether an update changes a deliver subject that still has interest. Sourcing consumers are
-/// exempt: the former leader of a mirror or source may still be subscribed, and must not block its
-/// successor.
+/// Returns whether an update changes a deliver subject that still has interest. Sourcing consumers
+/// are exempt: the former leader of a mirror or source may still be subscribed, and must not block
+/// its successor.
 fn takes_away_deliveries(
     old: &ConsumerAssignment,
     new: &ConsumerConfig,

@@ -48,7 +48,7 @@ impl RemoteConsumers {
         RemoteConsumers { inbox, states: BTreeMap::new(), open_requests: 0, repeat_at: Time::ZERO }
     }
 
-    /// Whether [`RemoteConsumers::collect`] should be called again.
+    /// Returns whether [`RemoteConsumers::collect`] should be called again.
     pub(crate) fn is_due(&self, now: Time) -> bool {
         self.open_requests == 0 || self.repeat_at <= now
     }

@@ -200,7 +200,8 @@ struct RequestedConsumer {
 }
 
 impl RequestedConsumer {
-    /// Returns `None` for a malformed body, which the server that serves the request reports.
+    /// Parses a request body. Returns `None` for a malformed body; the server that serves the
+    /// request reports the error.
     fn of(body: &[u8]) -> Option<RequestedConsumer> {
         #[derive(Deserialize)]
         struct Body {
@@ -222,7 +223,7 @@ fn creates_named_watcher(body: &[u8]) -> bool {
     })
 }
 
-/// Whether the leader of an asset may serve a request that is not repeatable.
+/// Returns whether the leader of an asset may serve a request that is not repeatable.
 fn admit_once(
     asset: &Asset,
     request: &Request<'_>,

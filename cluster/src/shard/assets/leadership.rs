@@ -134,12 +134,12 @@ impl Leadership {
         std::mem::replace(&mut self.is_meta_observer, observes) != observes
     }
 
-    /// Whether [`Leadership::check_observed`] has something to do.
+    /// Returns whether [`Leadership::check_observed`] has something to do.
     pub(crate) fn has_work(&self) -> bool {
         !self.unchecked.is_empty() || (!self.pending.is_empty() && self.allowed_transfers > 0)
     }
 
-    /// Whether this server must not lead a group.
+    /// Returns whether this server must not lead a group.
     pub(crate) fn must_observe(
         &self,
         id: GroupId,

@@ -536,8 +536,8 @@ impl Migrations {
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
         let applied = raft.log_start().index.0;
         let check = json!(Check { account, stream, details: true, applied }).to_string();
-        // A Go server calls every stream healthy whose configuration has one replica, also while it
-        // catches up.
+        // A Go server reports every stream configured with one replica as healthy, even while the
+        // stream is catching up.
         let single = cx.meta.assigned_group(asset, cx.nodes).filter(|(_, replicas)| *replicas == 1);
         let raftz = single
             .map(|(group, _)| json!({ "account": asset.account, "group": group.name }).to_string());
@@ -656,7 +656,7 @@ fn evict(
     true
 }
 
-/// Whether a server is a Go server of version 2.15 or later.
+/// Returns whether a server is a Go server of version 2.15 or later.
 pub(crate) fn is_new_go_server(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
     peer != cx.own && cx.nodes.is_go(peer) && !cx.nodes.is_old(peer)
 }

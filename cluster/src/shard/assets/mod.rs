@@ -108,7 +108,7 @@ impl Assets {
         &mut self.migrations
     }
 
-    /// Whether [`Assets::retry_confirmations`] has something to do.
+    /// Returns whether [`Assets::retry_confirmations`] has something to do.
     pub(crate) fn awaits_confirmations(&self) -> bool {
         self.confirmations.waits()
     }
@@ -163,7 +163,8 @@ impl Assets {
         self.registry.led_term_mut(self.replicas.group_of(asset, engine)?)
     }
 
-    /// Whether this server has a replica of an asset whose group has no leader with a quorum.
+    /// Returns whether this server has a replica of an asset whose group has no leader with a
+    /// quorum.
     pub(crate) fn is_leaderless_member(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
         let Some(id) = self.replicas.group_of(asset, cx.engine) else { return false };
         (self.registry.is_leaderless(id, cx.time) && !cx.groups.has_failed_log(id))

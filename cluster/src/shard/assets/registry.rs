@@ -129,7 +129,7 @@ impl Registry {
         }
     }
 
-    /// Whether a group has been without a leader for longer than an election takes.
+    /// Returns whether a group has been without a leader for longer than an election takes.
     pub(crate) fn is_leaderless(&self, id: GroupId, now: Time) -> bool {
         let had_leader = self.get(id).is_some_and(|group| group.has_had_leader);
         let grace = if had_leader { LEADERLESS_AFTER } else { QUORUM_LOST_AFTER };

@@ -86,12 +86,12 @@ impl Opening {
         Opening { id, options, now, opened: None }
     }
 
-    /// The group's id.
+    /// Returns the group's id.
     pub(crate) fn id(&self) -> GroupId {
         self.id
     }
 
-    /// The group's name.
+    /// Returns the group's name.
     pub(crate) fn name(&self) -> &str {
         &self.options.group
     }

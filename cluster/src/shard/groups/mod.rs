@@ -92,7 +92,7 @@ pub(crate) enum GroupEvent {
     Leader(Option<PeerId>),
     /// The group has removed this server.
     Removed,
-    /// A notice to log about the named group, with [`notify`].
+    /// A notice to log about the named group, with `ClusterLog::notice`.
     Notice(String, Notice),
 }
 
@@ -374,7 +374,7 @@ impl Groups {
         self.failed.has_broken()
     }
 
-    /// Whether the log of any group has failed.
+    /// Returns whether the log of any group has failed.
     pub(crate) fn has_failed_logs(&self) -> bool {
         !self.failed.is_empty()
     }
@@ -1009,7 +1009,7 @@ impl Groups {
         })
     }
 
-    /// Whether a log waits for [`Groups::resume_refills`].
+    /// Returns whether a log waits for [`Groups::resume_refills`].
     pub(crate) fn awaits_budget(&self) -> bool {
         !self.awaiting_budget.is_empty()
     }

@@ -77,12 +77,12 @@ impl Transport {
         new
     }
 
-    /// The group's name.
+    /// Returns the group's name.
     pub(super) fn name(&self) -> &str {
         &self.name
     }
 
-    /// The account that carries the messages.
+    /// Returns the account that carries the messages.
     pub(super) fn account(&self) -> &Arc<str> {
         &self.account
     }

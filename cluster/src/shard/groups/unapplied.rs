@@ -39,7 +39,7 @@ impl Unapplied {
         }
     }
 
-    /// The last entry handed to the owner.
+    /// Returns the last entry handed to the owner.
     pub(super) fn handed_over(&self) -> Index {
         self.handed_over
     }

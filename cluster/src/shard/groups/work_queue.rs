@@ -140,7 +140,7 @@ impl WorkQueue {
         std::mem::take(&mut self.postponed).into_iter().for_each(|it| self.push_opening(it));
     }
 
-    /// Whether so many logs wait for the disk that further elections would only time out.
+    /// Returns whether so many logs wait for the disk that further elections would only time out.
     pub(crate) fn has_backlog(&self) -> bool {
         self.logs.len() + self.open_jobs > MAX_BACKLOG
     }

@@ -145,7 +145,7 @@ fn claimant(message: &Incoming) -> Option<Claimant> {
     }
 }
 
-/// Whether the meta group has run, and has only [local](is_local_peer) members.
+/// Returns whether the meta group has run, and has only [local](is_local_peer) members.
 pub(super) fn is_local_group(cx: &ClusterContext<'_>) -> bool {
     let Some(raft) = cx.groups.raft(cx.meta.id()) else { return false };
     let peers = &raft.members().peers;

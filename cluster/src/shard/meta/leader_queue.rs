@@ -36,7 +36,7 @@ impl LeaderQueue {
         self.queued.is_empty()
     }
 
-    /// Whether tasks may run, given the entries that the leader has `in_flight`.
+    /// Returns whether tasks may run, given the entries that the leader has `in_flight`.
     pub(super) fn is_ready(&self, in_flight: &VecDeque<Index>) -> bool {
         !self.queued.is_empty() && in_flight.front().is_none_or(|first| *first > self.proposed)
     }

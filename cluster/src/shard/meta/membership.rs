@@ -325,7 +325,7 @@ pub(crate) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
     peer != cx.own && !cx.nodes.get(peer).is_some_and(runs)
 }
 
-/// Whether a server is an online member of the meta group whose statistics have arrived.
+/// Returns whether a server is an online member of the meta group whose statistics have arrived.
 fn is_usable(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
     cx.meta_members().contains(&peer)
         && cx.nodes.get(peer).is_some_and(|node| node.online && node.room.is_some())
@@ -336,7 +336,8 @@ pub(crate) fn usable_servers(cx: &ClusterContext<'_>) -> usize {
     cx.meta_members().iter().filter(|peer| is_usable(**peer, cx)).count()
 }
 
-/// Whether this server is the meta leader and may be about to learn of another usable server.
+/// Returns whether this server is the meta leader and may be about to learn of another usable
+/// server.
 ///
 /// Statistics and membership lag behind RAFT: a server passes `/healthz` for two heartbeats after
 /// each contact with the leader. A new leader has not heard from all servers yet.

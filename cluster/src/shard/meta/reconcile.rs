@@ -68,7 +68,7 @@ impl Reconciler {
         !self.queue.is_empty()
     }
 
-    /// Whether [`Reconciler::run_tasks`] has something to do.
+    /// Returns whether [`Reconciler::run_tasks`] has something to do.
     pub(crate) fn has_work(&self, meta: &Meta) -> bool {
         self.queue.is_ready(meta.in_flight())
     }

@@ -34,9 +34,9 @@ pub(crate) struct Report {
     #[serde(alias = "create_response", alias = "restore_response")]
     response: Option<Value>,
     is_update: bool,
-    /// The group of the stream that failed. The Go server does not send it.
+    /// The group of the stream that failed. The Go server does not send this field.
     group: String,
-    /// The server that failed. The Go server does not send it.
+    /// The server that failed. The Go server does not send this field.
     peer: Option<[u8; 8]>,
 }
 

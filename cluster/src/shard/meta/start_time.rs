@@ -33,7 +33,7 @@ impl StartTime<'_> {
                 && !origins.any(|origin| (origin..=self.latest(origin)).contains(&created)))
     }
 
-    /// Whether a time is well ahead of this server's clock.
+    /// Returns whether a time is well ahead of this server's clock.
     pub(crate) fn is_in_future(&self, time: Timestamp) -> bool {
         self.latest(self.since) < time
     }

@@ -46,7 +46,7 @@ pub(crate) struct Meta {
     id: GroupId,
     assignments: Assignments,
     progress: MetaProgress,
-    /// The assignments with the proposals in flight applied; `None` unless this server leads.
+    /// The assignments with the proposals in flight applied. Only a leader has this copy.
     proposed: Option<Assignments>,
     /// The log entries of the proposals in flight.
     in_flight: VecDeque<Index>,
@@ -79,7 +79,7 @@ impl Meta {
         self.id
     }
 
-    /// The committed assignments.
+    /// Returns the committed assignments.
     pub(crate) fn assignments(&self) -> &Assignments {
         &self.assignments
     }
@@ -98,12 +98,12 @@ impl Meta {
         self.proposed.as_ref().unwrap_or(&self.assignments)
     }
 
-    /// The entries that this leader has proposed and not applied yet.
+    /// Returns the entries that this leader has proposed and not applied yet.
     pub(crate) fn in_flight(&self) -> &VecDeque<Index> {
         &self.in_flight
     }
 
-    /// Whether this server is the leader, and ready to serve.
+    /// Returns whether this server is the leader, and ready to serve.
     pub(crate) fn leads(&self) -> bool {
         self.leads.is_some()
     }
@@ -305,7 +305,7 @@ impl Meta {
         }
     }
 
-    /// Whether this server has been a member since its recovery.
+    /// Returns whether this server has been a member since its recovery.
     pub(super) fn is_member(&self) -> bool {
         self.is_member
     }

@@ -51,7 +51,7 @@ pub struct MetaReport {
     #[serde(skip_serializing_if = "Not::not")]
     pub rescue: bool,
     /// The number of API requests that the meta shard's router is holding, for example until an
-    /// account has loaded. Other requests are answered in the turn in which they are read.
+    /// account has loaded or a reply is due.
     pending: usize,
     pending_requests: usize,
     pending_infos: usize,
@@ -401,7 +401,8 @@ impl ClusterView<'_> {
 
         let mut behind = member.map(|(id, raft)| self.peers_behind(id, raft)).unwrap_or_default();
         behind.retain(|peer| !offline.contains(peer));
-        // While all old replicas are there, the stream does not lack the one that a move fills.
+        // While all old replicas still exist, the stream is not degraded by a new replica that a
+        // move is filling.
         if group.peers.iter().filter(|peer| !stream.is_joining(**peer)).count() >= replicas {
             behind.retain(|peer| !stream.is_joining(*peer));
         }
