@@ -2,7 +2,7 @@
 //! threads get the work. Logs that are written at the same time share their fsyncs.
 //!
 //! Invariant: no log is opened in a directory that is waiting to be removed, and no directory is
-//! removed while a thread holds its log.
+//! opened or removed while a thread holds its log.
 
 use super::job::{GroupWork, Opening};
 use crate::raft::storage::LogJob;
@@ -78,7 +78,8 @@ impl WorkQueue {
 
     pub(crate) fn push_opening(&mut self, opening: Opening) {
         let doomed = self.leaving.values().chain(&self.removals).map(|(_, dir)| dir);
-        if doomed.chain(&self.removing).any(|dir| *dir == opening.options().dir) {
+        let mut busy = doomed.chain(&self.removing).chain(self.kept.values());
+        if busy.any(|dir| *dir == opening.options().dir) {
             self.postponed.push(opening);
         } else if opening.is_of_restarted_consumer() {
             self.late_openings.push_back(opening);
@@ -92,8 +93,8 @@ impl WorkQueue {
         self.openings.push_back(opening);
     }
 
-    /// Drops a group's opening if the opening is waiting for a removal. Returns whether an opening
-    /// was dropped.
+    /// Drops a group's opening if the opening is waiting for its directory. Returns whether an
+    /// opening was dropped.
     pub(crate) fn cancel_opening(&mut self, id: GroupId) -> bool {
         self.postponed.extract_if(.., |opening| opening.id() == id).count() > 0
     }
@@ -129,14 +130,20 @@ impl WorkQueue {
 
     /// Records that another thread has returned the log of a group that this server has left.
     pub(crate) fn returned(&mut self, id: GroupId) {
-        self.kept.remove(&id);
         self.removals.extend(self.leaving.remove(&id));
+        if self.kept.remove(&id).is_some() {
+            self.retry_postponed();
+        }
     }
 
     pub(crate) fn removed(&mut self, dir: &Path) {
         if let Some(at) = self.removing.iter().position(|other| other == dir) {
             self.removing.swap_remove(at);
         }
+        self.retry_postponed();
+    }
+
+    fn retry_postponed(&mut self) {
         std::mem::take(&mut self.postponed).into_iter().for_each(|it| self.push_opening(it));
     }
 
@@ -236,6 +243,16 @@ mod tests {
         queue.returned(left);
         assert_eq!(take_all(&mut queue), ["remove /g"]);
         queue.removed(Path::new("/g"));
+        assert_eq!(take_all(&mut queue), ["open g"]);
+    }
+
+    #[test]
+    fn a_log_that_was_kept_is_opened_again_only_when_it_has_returned() {
+        let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
+        queue.keep_dir_until_returned(left, options.dir.clone());
+        queue.push_opening(Opening::new(GroupId::new(2), options, Timestamp::ZERO));
+        assert!(!queue.has_work());
+        queue.returned(left);
         assert_eq!(take_all(&mut queue), ["open g"]);
     }
 
