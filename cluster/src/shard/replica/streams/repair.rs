@@ -436,7 +436,7 @@ impl StreamReplica {
         cx.out.send(
             &self.account,
             ClientId::API,
-            Outgoing::to_peer(subject.as_bytes(), json.as_bytes()),
+            Outgoing::event(subject.as_bytes(), json.as_bytes()),
         );
         cx.out.send_system(&subject, json.as_bytes());
     }
