@@ -80,6 +80,26 @@ fn only_an_interval_above_zero_is_said_to_acknowledge_early() {
 }
 
 #[test]
+fn a_cluster_login_that_the_flag_discards_is_reported() {
+    let warning = "--cluster discards the login";
+    let with_login = "cluster { name: C, authorization { user: route, password: secret } }";
+    let plain_url = "nats://127.0.0.1:-1";
+    for (text, url, is_reported) in [
+        (with_login, plain_url, true),
+        (with_login, "nats://route:secret@127.0.0.1:-1", false),
+        ("cluster { name: C }", plain_url, false),
+    ] {
+        let (code, output) =
+            Server::launch(Some(text), &["--migrate", "--cluster", url]).wait_for_exit();
+        assert_eq!(code, Some(0), "{output}");
+        assert_eq!(output.contains(&format!("unwise: {warning}")), is_reported, "{output}");
+    }
+
+    let server = Server::start_with(with_login, &["--cluster", plain_url]);
+    server.wait_for_log(warning);
+}
+
+#[test]
 fn streams_that_would_not_be_served_are_problems() {
     let store = tempfile::tempdir().expect("a directory");
     let write = |path: &str, text: &str| {

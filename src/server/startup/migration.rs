@@ -6,7 +6,7 @@ mod accounts;
 mod links;
 mod streams;
 
-use super::{check, has_plaintext_password};
+use super::{CLUSTER_LOGIN_DISCARDED, check, has_plaintext_password};
 use crate::base::config::cli::{Exit, Startup};
 use crate::base::config::options::Options;
 use crate::base::config::options::tls::TlsOptions;
@@ -175,6 +175,9 @@ fn check_configuration(options: &Options, notes: &mut Notes) {
     if has_plaintext_password(options) {
         let text = "passwords stand in the configuration as plain text; use bcrypt hashes or nkeys";
         notes.add(NoteKind::Unwise, "*.password|*.pass", text);
+    }
+    if options.cluster.is_login_discarded {
+        notes.add(NoteKind::Unwise, "cluster.authorization", CLUSTER_LOGIN_DISCARDED);
     }
     // The server raises its limit like this when it starts.
     if let Ok(files) = limits::raise_open_files() {

@@ -395,6 +395,7 @@ pub fn override_cluster(options: &mut Options) -> Result<(), String> {
         }
         // Credentials of the file belong to the address of the file.
         None => {
+            cluster.is_login_discarded |= !cluster.username.is_empty();
             cluster.username.clear();
             cluster.password = Secret::default();
         }

@@ -28,6 +28,8 @@ pub struct ClusterOptions {
     pub port: Port,
     /// `-cluster` as written.
     pub listen_text: String,
+    /// Whether `-cluster` has no login, and has discarded the login of the file.
+    pub is_login_discarded: bool,
     /// `authorization { user }`.
     pub username: String,
     /// `authorization { password }`.
