@@ -55,7 +55,7 @@ fn clusters_behind_gateways_share_one_meta_group() {
     assert_eq!(far.api_ok("STREAM.INFO.S", Value::Null)["cluster"]["name"], "C0");
 
     (3..6).for_each(|n| cluster.kill(n));
-    let line = cluster.wait_for_log(0, "3 of 6 servers here, 4 needed; missing: ");
+    let line = cluster.wait_for_log(0, "3 of 6 servers available, 4 needed; missing: ");
     assert!(["S3", "S4", "S5"].iter().all(|name| line.contains(name)), "{line}");
     assert_eq!(near.publish("S", "4"), 4);
     assert_eq!(near.fetch("S", "c").text(), "2");

@@ -169,7 +169,7 @@ fn missing_servers_are_named_and_liveness_does_not_depend_on_them() {
 
     cluster.kill(third);
     let (lost_name, third_name) = (format!("S{lost}"), format!("S{third}"));
-    let missing = ["1 of 3 servers here, 2 needed; missing: ", &lost_name, &third_name];
+    let missing = ["1 of 3 servers available, 2 needed; missing: ", &lost_name, &third_name];
     let error = wait_for_error(&cluster, stays, &missing);
     assert!(
         error.starts_with("JetStream has not established contact with a meta leader: "),

@@ -57,7 +57,7 @@ fn stream_on(name: &str, server: &str) -> Value {
 fn the_log_says_which_servers_are_missing() {
     let mut cluster = Cluster::plan(Layout::of(3));
     cluster.launch(0);
-    cluster.wait_for_log(0, "no metadata leader: 1 of 3 servers here");
+    cluster.wait_for_log(0, "no metadata leader: 1 of 3 servers available");
     cluster.start_all();
     cluster.client(0).create_stream(stream("S", 3));
     cluster.client(0).publish("S", "kept");
@@ -70,7 +70,7 @@ fn the_log_says_which_servers_are_missing() {
         cluster.wipe(n);
     }
     cluster.launch(0);
-    let line = cluster.wait_for_log(0, "1 of 3 servers here, 2 needed; missing: ");
+    let line = cluster.wait_for_log(0, "1 of 3 servers available, 2 needed; missing: ");
     assert!(line.contains("S1") && line.contains("S2") && line.contains("META.RESCUE"), "{line}");
     cluster.start_all();
     cluster.settled_peers("S", 3);
@@ -96,7 +96,7 @@ fn two_emptied_servers_that_start_first_are_refilled_by_the_third() {
         cluster.wipe(n);
         cluster.launch(n);
     }
-    cluster.wait_for_log(0, "no metadata leader: 2 of 3 servers here");
+    cluster.wait_for_log(0, "no metadata leader: 2 of 3 servers available");
     cluster.start_all();
     cluster.wait_for_log(0, "started with an empty meta state");
     cluster.settled_peers("S", 3);
@@ -391,7 +391,7 @@ fn corrupt_raft_messages_change_neither_members_nor_term() {
         let response = [&term.to_le_bytes()[..], &1_u64.to_le_bytes(), b"XXXXXXXX", &[success]];
         system.send(&inbox, "", &[], &response.concat());
     }
-    cluster.wait_for_log(leader, "impossible term");
+    cluster.wait_for_log(leader, "invalid term");
     assert_eq!(error_code(&system.api("SERVER.REMOVE", json!({ "peer_id": "XXXXXXXX" }))), 10044);
     assert_eq!(cluster.meta_leader(), leader);
 }

@@ -105,7 +105,8 @@ impl ClusterState {
         } else if !subject.starts_with("$SYS.JSC.") {
             return false;
         } else if let Err(error) = self.assignment_message(subject, payload, cx) {
-            let text = format!("JetStream cluster cannot handle a message on {subject}: {error}");
+            let text =
+                format!("JetStream cluster ignored an invalid message on {subject}: {error}");
             cx.out.warn_rate_limited(&text);
         }
         true

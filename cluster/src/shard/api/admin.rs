@@ -305,7 +305,7 @@ fn rescue(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
     if let Ok((before, after)) = outcome {
         let text = format!(
             "JetStream meta group rescue: quorum lowered from {before} to {after} for 5 minutes; \
-                 remove the servers that are lost for good"
+                 remove any server that is permanently lost"
         );
         cx.out.log(Level::Warn, &text);
         body["prev_quorum"] = before.into();

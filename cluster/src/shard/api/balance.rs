@@ -210,7 +210,7 @@ impl Survey {
             return request.resume(|it| Report { skipped, ..Report::new(&plan, cx) }.send(&it, cx));
         }
 
-        cx.out.log(Level::Info, &format!("Requested balancing: {} replicas move", plan.len()));
+        cx.out.log(Level::Info, &format!("Requested balancing: moving {} replicas", plan.len()));
         let mut queues: BTreeMap<_, (_, Vec<PacedMove>)> = BTreeMap::new();
         for (stream, next) in plan {
             let key = asset(stream.account(), stream.name(), None);

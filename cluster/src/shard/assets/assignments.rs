@@ -754,8 +754,9 @@ impl Hosting {
         let was_running = cx.engine.hosted_consumer(stream, &new.name).is_some();
 
         let initial = new.initial_state().unwrap_or_else(|error| {
-            let text =
-                format!("JetStream cluster ignores the assigned state of {consumer}: {error}");
+            let text = format!(
+                "JetStream cluster ignored the invalid initial state of {consumer}: {error}"
+            );
             cx.out.log(Level::Warn, &text);
             None
         });
@@ -840,7 +841,8 @@ fn check_owner(assignment: &StreamAssignment, cx: &mut ClusterContext<'_>) -> Re
     match cx.engine.stored_stream(assignment.account(), assignment.name()) {
         Ok(_) | Err(Unusable::Incomplete(_)) => Ok(()),
         Err(Unusable::Damaged(text)) if has_log(&assignment.group, cx)? => {
-            cx.out.log(Level::Warn, &format!("{text}; it is written anew from the assignment"));
+            let text = format!("{text}; rewriting the metadata from the stream's assignment");
+            cx.out.log(Level::Warn, &text);
             Ok(())
         }
         Err(error) => Err(error),

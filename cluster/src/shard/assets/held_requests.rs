@@ -206,7 +206,8 @@ impl HeldRequests {
         let held = Held { request, since: cx.time, until: cx.time + wait, away_at: None };
         if bytes > MAX_BYTES {
             cx.out.warn_rate_limited(&format!(
-                "JetStream drops requests of account '{account}': too many wait for consumer leaders"
+                "JetStream is dropping requests of account '{account}': too many requests are \
+                 waiting for consumer leaders"
             ));
             return held.end(&consumer, Err(Failure::Unavailable), cx);
         }

@@ -296,7 +296,9 @@ impl Leadership {
             led.into_iter().filter_map(with_successor).take(FIRST_TRANSFERS).collect();
         if !transfers.is_empty() {
             let count = transfers.len();
-            let text = format!("No route to a server that runs: handing over {count} RAFT groups");
+            let text = format!(
+                "No route to a running server; transferring leadership of {count} RAFT groups"
+            );
             cx.out.log(Level::Warn, &text);
         }
         for (id, peer) in transfers {

@@ -56,9 +56,9 @@ impl OrphanSweeper {
         let has_assets = cx.meta.assignments().all().any(|stream| stream.assignment.group.has(own));
         if std::mem::take(&mut self.is_new_member) && has_assets {
             let text = format!(
-                "JetStream started with an empty meta state, but the cluster has streams on this server: \
-                 those that a peer still has are refilled, others have lost their messages. \
-                 Check that {} is on the right volume",
+                "JetStream started with an empty meta state, but streams are assigned to this \
+                 server. Replicas are rebuilt from peers that still have the data; all other \
+                 streams have lost their messages. Check that {} is on the right volume",
                 cx.engine.settings().store_dir.display(),
             );
             cx.out.log(Level::Warn, &text);
@@ -89,7 +89,8 @@ impl OrphanSweeper {
         if !cx.meta.assignments().is_recovering() {
             self.list_conflicts(dirs_named(CONFLICTS_DIR, cx), cx);
             if let Err(error) = self.remove_orphaned_logs(&running, cx) {
-                cx.out.log(Level::Warn, &format!("JetStream keeps its orphaned logs: {error}"));
+                let text = format!("JetStream could not remove orphaned RAFT logs: {error}");
+                cx.out.log(Level::Warn, &text);
             }
             // If the file remains, the next startup proposes streams that were deleted meanwhile;
             // no data is lost.
@@ -189,7 +190,7 @@ fn dirs_named(name: &str, cx: &mut ClusterContext<'_>) -> BTreeSet<PathBuf> {
 }
 
 fn report_kept(error: &Unusable, cx: &mut ClusterContext<'_>) {
-    cx.out.warn_rate_limited(&format!("JetStream keeps its orphans: {error}"));
+    cx.out.warn_rate_limited(&format!("JetStream could not clean up orphaned streams: {error}"));
 }
 
 /// Deletes the streams in `dir` that have been set aside long enough, or all of them if the disk is

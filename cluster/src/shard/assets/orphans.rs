@@ -259,8 +259,9 @@ fn check_stream(
         set_aside_conflict(account, name, assets, cx)
     } else if let Some(owner) = other_owner(account, name, cx) {
         let text = format!(
-            "JetStream keeps the files of '{account} > {name}', which may be those of '{owner} > \
-             {name}'. An account of a cluster cannot be renamed: see docs/cluster.md#changing-a-name"
+            "JetStream is keeping the files of '{account} > {name}', because they may belong to \
+             '{owner} > {name}'. An account of a cluster cannot be renamed: \
+             see docs/cluster.md#changing-a-name"
         );
         cx.out.warn_rate_limited(&text);
         Ok(false)
@@ -327,7 +328,7 @@ fn set_aside_conflict(
 /// After the adoption, the stream would be treated as an orphan.
 fn unmoved_conflict(account: &str, name: &str) -> Unusable {
     Unusable::Unreadable(format!(
-        "the conflicting stream '{account} > {name}' is not set aside yet"
+        "the conflicting stream '{account} > {name}' has not been moved to .conflicts yet"
     ))
 }
 
@@ -425,8 +426,8 @@ fn adopt_stream(
     };
 
     if cx.meta_members().contains(&cx.own) && cx.shards.view().leader.is_some() {
-        cx.out
-            .log(Level::Info, &format!("JetStream cluster takes over stream '{account} > {name}'"));
+        let text = format!("JetStream cluster is adopting the stored stream '{account} > {name}'");
+        cx.out.log(Level::Info, &text);
         let cluster = cx.settings.cluster.clone();
         let client = Requester { account: account.to_owned(), cluster, ..Requester::default() };
         let group = own_group('S', cx);
@@ -532,7 +533,8 @@ pub(crate) fn take_back(
     let moved = cx.engine.move_stream_back(account, name, &from);
     moved.map_err(|error| Unusable::unreadable(&from, &error))?;
     let stream = asset(account, name, None);
-    cx.out.log(Level::Warn, &format!("JetStream takes {stream} back from {}", from.display()));
+    let text = format!("JetStream moved the files of {stream} back from {}", from.display());
+    cx.out.log(Level::Warn, &text);
     Ok(true)
 }
 
@@ -612,7 +614,10 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterCont
                 "The cluster cannot take over {stream}: its name, subjects or replicas conflict; its files are kept in {to}"
             )
         }
-        Ok(()) => format!("Detected orphaned {stream}; its files are kept for a day in {to}"),
+        Ok(()) => format!(
+            "Detected orphaned {stream}; moved its files to {to}, where they are deleted after \
+             24 hours, or earlier if the disk is low on space"
+        ),
     };
     cx.out.log(Level::Warn, &text);
     moved.is_ok()
@@ -834,7 +839,7 @@ mod tests {
             cluster.disk(host).rename(Path::new("/js/A"), Path::new("/js/B")).expect("moved");
             cluster.start(host);
             cluster.seconds(20);
-            assert!(cluster.log().contains("may be those of 'A > S'"), "{}", cluster.log());
+            assert!(cluster.log().contains("may belong to 'A > S'"), "{}", cluster.log());
             assert!(cluster.disk(host).exists(Path::new("/js/B/streams/S/msgs/1.blk")));
         }
     }

@@ -394,7 +394,7 @@ impl Groups {
     pub(crate) fn reopen_due(&mut self, now: Time, wall: Timestamp, out: &mut dyn Host) {
         for group in self.failed.take_recovered(now).iter().filter_map(|id| self.groups.get(id)) {
             let name = group.transport.name();
-            out.log(Level::Info, &format!("RAFT [{name}] has opened its log again"));
+            out.log(Level::Info, &format!("RAFT [{name}] reopened its log"));
         }
         for id in self.failed.take_due(now) {
             if let Some(unopened) = self.opening.get(&id) {
@@ -785,7 +785,7 @@ impl Groups {
             Ok(None) => return,
             Err(error) => {
                 let name = group.transport.name();
-                let text = format!("RAFT [{name}] received a message that is none: {error}");
+                let text = format!("RAFT [{name}] received a malformed message: {error}");
                 return out.log(Level::Warn, &text);
             }
         };
@@ -1116,7 +1116,7 @@ impl Groups {
             // A snapshot has replaced the entries, and is handed to the owner separately.
             Found::Snapshot(_) => drop(self.ready.insert(id)),
             Found::Nothing => {
-                let text = "entries that are to be applied cannot be read".to_owned();
+                let text = "failed to read committed entries from the RAFT log".to_owned();
                 self.failed.set_broken(id);
                 self.events.push_back((id, GroupEvent::Failed(text)));
             }
@@ -1203,7 +1203,8 @@ impl Groups {
             Event::Notice(notice) => GroupEvent::Notice(group.transport.name().to_owned(), notice),
             Event::Closed(reason) if group.log.failure().is_some_and(StoreError::is_passing) => {
                 let name = group.transport.name();
-                let text = format!("RAFT [{name}] cannot write its log, and tries again: {reason}");
+                let text =
+                    format!("RAFT [{name}] failed to write its log and will retry: {reason}");
                 self.failed.retry_later(id, &text, now, out);
                 return self.close_for_now(id, out);
             }

@@ -291,8 +291,9 @@ impl ForeignPeers {
         }
 
         let advice = if cx.meta_members().contains(&leader) {
-            "it or this server has started on an empty or a wrong volume. Keep this directory, \
-             which may have the last copy of its streams, and see docs/runbook.md#foreign_cluster"
+            "either that server or this server started on an empty or wrong volume. Keep this \
+             directory, which may have the last copy of its streams, and see \
+             docs/runbook.md#foreign_cluster"
         } else if extends_hub && !are_adoptable(cx.meta.assignments()) {
             "the hub takes over only streams with one replica in files, so remove the connection"
         } else if extends_hub {
@@ -301,7 +302,8 @@ impl ForeignPeers {
             "remove the links between the two clusters"
         };
         let text = format!(
-            "JetStream ignores the metadata leader {}, which is not in this meta group: {advice}",
+            "JetStream is ignoring the metadata leader {}, which is not in this meta group: \
+             {advice}",
             cx.nodes.names(&[leader]),
         );
         cx.out.log(Level::Error, &text);

@@ -117,7 +117,7 @@ impl Names {
         Err(format!(
             "the store directory belongs to the server {old:?}, not to {new:?}: {loss}. Correct \
              server_name or the volume. To rename a server, first move its streams away under its \
-             old name. To start as {new:?} all the same, delete {}",
+             old name. To start as {new:?} anyway, delete {}",
             Names::path(cx).display(),
         ))
     }
@@ -181,7 +181,7 @@ fn check_not_superseded(cx: &ClusterContext<'_>) -> Result<(), String> {
     Err(format!(
         "the store directory was used with the system account {successor:?} after {own:?}: newer \
          streams would be lost. Correct system_account. To change it, stop all servers, and on each \
-         delete '{}' and move '{}' there. To use the old logs all the same, delete {}",
+         delete '{}' and move '{}' there. To use the old logs anyway, delete {}",
         cx.logs_dir().display(),
         cx.engine.files().account_dir(&successor).join(LOGS_DIR).display(),
         path.display(),

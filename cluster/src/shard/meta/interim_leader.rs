@@ -27,7 +27,8 @@ pub(super) fn tick(leadership: &Leadership, assets: &mut Assets, cx: &mut Cluste
         // A group that consists only of leafnodes must stay without a leader, so that the leafnodes
         // join the hub.
         if raft.blocks_elections() && !is_local_group(cx) {
-            let text = "JetStream campaigns in place of its leafnode hub, whose meta log is behind";
+            let text = "JetStream is campaigning for meta leader, because the meta log of its \
+                        leafnode hub is behind";
             cx.out.log(Level::Warn, text);
             cx.with_raft(id, |raft, time, _| {
                 raft.set_observer(false, time);

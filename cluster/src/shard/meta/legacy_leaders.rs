@@ -237,7 +237,8 @@ fn leave_stream_to_legacy_leader(
 fn log_rewrite(asset: &Asset, leader: PeerId, cx: &mut ClusterContext<'_>) {
     let name = cx.nodes.name(leader);
     let text = format!(
-        "JetStream cluster continues the change of peers of {asset} as version 2.14 does, because {name} leads it"
+        "JetStream cluster is using the procedure of version 2.14 for the peer change of {asset}, \
+         because its leader is {name}"
     );
     cx.out.log(Level::Info, &text);
 }

@@ -159,7 +159,7 @@ impl Servers {
             cx.nodes.on_shutdown_event(payload, cx.time).map(|()| None)
         };
         outcome.unwrap_or_else(|error| {
-            cx.out.log(Level::Warn, &format!("A message on {subject} cannot be read: {error}"));
+            cx.out.log(Level::Warn, &format!("Failed to decode a message on {subject}: {error}"));
             None
         })
     }
@@ -241,7 +241,7 @@ impl Servers {
         } else if *self.next_report.get_or_insert(cx.time + LEADERLESS_REPORT / 2) <= cx.time {
             self.next_report = Some(cx.time + LEADERLESS_REPORT);
             let text = if cx.groups.has_failed_log(cx.meta.id()) {
-                "JetStream cannot write its metadata log, and follows no leader".to_owned()
+                "JetStream cannot write its metadata log and cannot follow a leader".to_owned()
             } else {
                 let report = quorum_report(cx.groups.raft(cx.meta.id()), cx.nodes, is_observer);
                 format!("JetStream cluster has no metadata leader: {report}")
@@ -421,8 +421,8 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
         return format!("this server {}", refusal(&nodes.names(&refused)));
     }
     if is_observer {
-        return "this server waits for the leader behind its leafnode connection; \
-                set `extension_hint: no_extend` if it is to have its own"
+        return "this server is waiting for the meta leader behind its leafnode connection; \
+                set `extension_hint: no_extend` to give this server its own meta group"
             .to_owned();
     }
 
@@ -433,7 +433,8 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
         // A server that joins a running cluster meets more servers than its routes name.
         let expected = expected.max(here);
         return format!(
-            "{here} of {expected} servers here; a new or emptied server waits for all of them"
+            "{here} of {expected} servers available; a server with an empty store waits for \
+             all servers"
         );
     }
 
@@ -443,14 +444,14 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
         members.iter().copied().filter(|peer| nodes.runs_without_voting(*peer)).collect();
     let here = expected.saturating_sub(missing.len() + not_voting.len());
     let needed = raft.quorum();
-    let mut report = format!("{here} of {expected} servers here, {needed} needed");
+    let mut report = format!("{here} of {expected} servers available, {needed} needed");
     if !not_voting.is_empty() {
         let names = nodes.names(&not_voting);
         report += &format!("; without JetStream or in another meta group: {names}");
     }
     if !missing.is_empty() {
         report += &format!(
-            "; missing: {}. Start them under these names, even with empty disks; if they are lost for good, \
+            "; missing: {}. Start them under these names, even with empty disks; if they are permanently lost, \
              request $JS.API.META.RESCUE and then $JS.API.SERVER.REMOVE for each",
             nodes.names(&missing),
         );
@@ -510,7 +511,8 @@ mod tests {
         cluster.publish_as_system(2, "$SYS.SERVER.ID2.STATSZ", "", disabled);
         cluster.seconds(0);
         let problem = cluster.health_problem(0).expect("no leader");
-        let end = "2 of 3 servers here, 2 needed; without JetStream or in another meta group: s2";
+        let end =
+            "2 of 3 servers available, 2 needed; without JetStream or in another meta group: s2";
         assert!(problem.ends_with(end), "{problem}");
     }
 

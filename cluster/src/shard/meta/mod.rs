@@ -345,10 +345,12 @@ impl ClusterState {
         if !self.servers.directories_mut().received(payload, cx) {
             return;
         }
-        let reason = "the store directory is an old copy: this server has run on another one since";
+        let reason = "the store directory is an old copy: this server has since run with \
+                      another directory";
         let text = format!(
-            "JetStream being DISABLED, {reason}. Start it on that one, or on an empty one. To use \
-             this one and risk acknowledged messages, delete {}",
+            "JetStream being DISABLED, {reason}. Start the server with the newer directory or an \
+             empty directory. To use this directory and risk losing acknowledged messages, \
+             delete {}",
             identity::Names::path(cx).display(),
         );
         cx.out.log(Level::Error, &text);
@@ -359,7 +361,7 @@ impl ClusterState {
     pub(super) fn merge_notice(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) {
         match self.foreign_peers.merge.received(payload, cx) {
             Some(Outcome::Dissolve(dissolution)) => {
-                self.reset_meta("has no streams, and joins the meta group that it has met", cx);
+                self.reset_meta("has no streams and is joining another meta group", cx);
                 self.foreign_peers.merge = Merge::after(dissolution);
                 self.servers.introduce_again(cx);
             }
@@ -370,10 +372,12 @@ impl ClusterState {
 
     /// Disables JetStream, because the other members have another cluster id.
     fn refuse_foreign_directory(&mut self, cx: &mut ClusterContext<'_>) {
-        let reason = "the store directory belongs to another cluster than that of the meta leader";
+        let reason =
+            "the store directory belongs to another cluster, not to the meta leader's cluster";
         let text = format!(
             "JetStream being DISABLED, {reason}. Check the volumes of all servers. Keep this \
-             directory: if the others have started empty, it may have the last copy of its streams"
+             directory: if the other servers started empty, this directory may hold the last copy \
+             of its streams"
         );
         cx.out.log(Level::Error, &text);
         self.disable(reason.to_owned(), Files::Keep, cx);

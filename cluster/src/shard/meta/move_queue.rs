@@ -276,8 +276,10 @@ impl Round<'_> {
         let account = old.account();
         let name = old.name();
         let server = cx.nodes.name(to);
-        let text =
-            format!("Balancing skips stream '{account} > {name}': {server} no longer suits it");
+        let text = format!(
+            "Balancing skipped stream '{account} > {name}': {server} is no longer a suitable \
+             destination"
+        );
         cx.out.log(Level::Warn, &text);
         MoveDecision::Drop
     }
@@ -308,7 +310,7 @@ impl Round<'_> {
         if new.is_empty() && !self.replace(old, from, &[], cx).1.is_empty() {
             let (account, name) = (old.account(), old.name());
             let text = format!(
-                "Evacuation skips stream '{account} > {name}': no server has room for {bytes} bytes"
+                "Evacuation skipped stream '{account} > {name}': no server has room for {bytes} bytes"
             );
             cx.out.log(Level::Warn, &text);
             return MoveDecision::Drop;
@@ -469,6 +471,6 @@ mod tests {
         cluster.take_down(3);
         dismiss(&mut cluster, "SERVER.REMOVE", 3);
         assert_eq!(finish(&mut cluster), [8; 3]);
-        assert!(cluster.log().contains("s3 no longer suits it"));
+        assert!(cluster.log().contains("s3 is no longer a suitable destination"));
     }
 }

@@ -373,7 +373,7 @@ fn awaited_peers(view: ClusterView<'_>, id: GroupId) -> String {
     }
     format!(
         ": its log is damaged or empty, and it has to hear from {}; \
-             remove the servers that are lost for good",
+             remove any server that is permanently lost",
         view.nodes.names(&awaited)
     )
 }

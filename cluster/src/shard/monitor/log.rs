@@ -75,36 +75,40 @@ impl<'a> ClusterLog<'a> {
         let (level, text) = match notice {
             Notice::SameId => (
                 Level::Error,
-                "another server has this server's name: names must differ".to_owned(),
+                "another server uses the same server name; server names must be unique".to_owned(),
             ),
             Notice::Diverged { at, leader } => {
                 let leader = names(leader.as_slice());
                 let text = format!(
-                    "the log of leader {leader} lacks entries that were confirmed (at {at:?}): nothing is taken from it"
+                    "the log of leader {leader} lacks confirmed entries (at index {}, term {}); \
+                     rejecting entries from this leader",
+                    at.index.0, at.term.0
                 );
                 (Level::Error, text)
             }
             Notice::ElectedWithout(peers) => {
                 let text = format!(
-                    "elected with damaged logs and without the removed {}; what only they still had is lost",
+                    "elected leader with damaged logs and without the removed peers {}; \
+                     entries that only these peers had are lost",
                     names(peers)
                 );
                 (Level::Warn, text)
             }
             Notice::WaitsFor(peers) if peers.is_empty() => {
-                (Level::Info, "waits for the other servers of the cluster".to_owned())
+                (Level::Info, "waiting for the other servers of the cluster".to_owned())
             }
             Notice::WaitsFor(peers) => {
                 let text = format!(
-                    "the log is damaged, and the group has no leader until it hears from {}; \
-                     remove the servers that are lost for good",
+                    "the log is damaged, and the group cannot elect a leader without a response \
+                     from {}; remove any server that is permanently lost",
                     names(peers)
                 );
                 (Level::Warn, text)
             }
-            Notice::Sound => {
-                (Level::Info, "the log is up to date, and this server votes in full".to_owned())
-            }
+            Notice::Sound => (
+                Level::Info,
+                "the log is up to date, and this server votes normally again".to_owned(),
+            ),
             // A server may have thousands of consumers, and each lacks a few entries after a
             // restart.
             Notice::CaughtUp(_) if asset.is_some_and(|asset| asset.consumer.is_some()) => return,
@@ -113,18 +117,19 @@ impl<'a> ClusterLog<'a> {
             }
             Notice::LostQuorum => (Level::Warn, "lost quorum, stepped down".to_owned()),
             Notice::StalledDisk => {
-                (Level::Warn, "the disk has stalled: handing the leadership over".to_owned())
+                (Level::Warn, "the disk has stalled; transferring leadership".to_owned())
             }
             Notice::Unreached { peer, successor } => {
                 let (peer, successor) = (nodes.name(*peer), nodes.name(*successor));
-                (Level::Warn, format!("no route to {peer}: handing the leadership to {successor}"))
+                (Level::Warn, format!("no route to {peer}; transferring leadership to {successor}"))
             }
             Notice::Overrun => {
-                let text = "more is agreed on than can be applied: waits until that has changed";
+                let text = "too many entries are waiting to be committed or applied; \
+                            accepting no new entries until the backlog shrinks";
                 (Level::Warn, text.to_owned())
             }
             Notice::ImpossibleTerm(term) => {
-                (Level::Warn, format!("a message claims the impossible term {}", term.0))
+                (Level::Warn, format!("received a message with the invalid term {}", term.0))
             }
         };
 

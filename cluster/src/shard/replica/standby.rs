@@ -264,7 +264,8 @@ pub(super) fn received(message: &Incoming, replicas: &Replicas, cx: &mut Cluster
     let notice = parts.next().and_then(|json| serde_json::from_slice::<Notice>(json).ok());
     let (Some(notice), Some((digests, []))) = (notice, parts.next().map(<[u8]>::as_chunks::<8>))
     else {
-        return cx.out.warn_rate_limited("JetStream cluster got a malformed notice of a hand-over");
+        let text = "JetStream cluster received a malformed leadership transfer notice";
+        return cx.out.warn_rate_limited(text);
     };
     if !cx.shard.holds(&notice.account, &notice.stream) {
         return;

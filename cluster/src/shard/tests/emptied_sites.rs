@@ -119,7 +119,7 @@ fn a_majority_of_leafnodes_elects_nobody_while_the_hub_is_down() {
     (0..3).for_each(|server| cluster.kill(server, false));
     cluster.seconds(30);
     assert_eq!(cluster.meta_leader(), None);
-    assert!(!cluster.log().contains("campaigns in place of"));
+    assert!(!cluster.log().contains("is campaigning for meta leader"));
 }
 
 /// It had the name of a member, so they followed it, and could append its entries to their logs.
@@ -251,7 +251,7 @@ fn volumes_return_one_by_one_after_all_servers_have_started_without_them() {
         cluster.seconds(15);
         if server == 0 {
             let problem = cluster.health_problem(0).expect("no leader");
-            assert!(problem.contains("1 of 3 servers here, 2 needed; without"), "{problem}");
+            assert!(problem.contains("1 of 3 servers available, 2 needed; without"), "{problem}");
         }
     }
     let log = cluster.log();

@@ -544,7 +544,8 @@ impl StreamReplica {
             self.request_catch_up(cx);
         } else if is_over {
             if is_garbled {
-                let text = format!("Catchup for stream {} got a bad message", self.label());
+                let text =
+                    format!("Catchup for stream {} received an invalid message", self.label());
                 cx.out.log(Level::Warn, &text);
             }
             self.close_inbox(cx);

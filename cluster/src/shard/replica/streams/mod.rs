@@ -368,7 +368,10 @@ impl StreamReplica {
 
     /// Proposes a snapshot of the store as an entry.
     fn propose_state(&self, term: Term, cx: &mut ClusterContext<'_>) {
-        assert!(!self.has_absences(), "the state would remove messages from the followers");
+        assert!(
+            !self.has_absences(),
+            "proposing this replica's state would remove messages from the followers"
+        );
         let with_sources = cx.engine.settings().snapshot_sources;
         let replica = cx.engine.replica(self.stream);
         if let Some(Ok(state)) = replica.map(|replica| replica.committed_state(with_sources)) {
@@ -399,7 +402,8 @@ impl StreamReplica {
             }
             (Fault::Retrying { .. }, None) => {
                 self.fault = Fault::None;
-                let text = format!("JetStream stream {} applies its log again", self.label());
+                let text =
+                    format!("JetStream stream {} resumed applying its RAFT log", self.label());
                 cx.out.log(Level::Info, &text);
             }
         }
@@ -742,7 +746,7 @@ mod tests {
         });
 
         cluster.seconds(2);
-        for line in ["critical write error", "applies its log again"] {
+        for line in ["critical write error", "resumed applying its RAFT log"] {
             assert_eq!(cluster.log().matches(line).count(), 1, "{line}");
         }
     }

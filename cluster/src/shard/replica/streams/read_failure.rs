@@ -77,7 +77,10 @@ impl StreamReplica {
             let (level, state) = if could_not_read {
                 (Level::Info, "can read its messages again")
             } else {
-                (Level::Warn, "cannot read some of its messages: other replicas take over")
+                (
+                    Level::Warn,
+                    "cannot read some of its messages on this server; using other replicas",
+                )
             };
             cx.out.log(level, &format!("JetStream stream {} {state}", self.label()));
         }

@@ -228,7 +228,8 @@ impl StreamReplica {
         self.catch_up_received(&Incoming { payload, ..Incoming::default() }, cx);
 
         let cause = format!("No replica has its messages from {first} to {last}.");
-        let text = format!("JetStream stream {} goes on after a loss. {cause}", self.label());
+        let text =
+            format!("JetStream stream {} is resuming after data loss. {cause}", self.label());
         cx.out.log(Level::Error, &text);
         if consent == Consent::Implied {
             cx.record_damage(self.stream, Kind::MessagesLost, cause);

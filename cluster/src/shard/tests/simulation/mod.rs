@@ -41,9 +41,9 @@ const RARE_PATHS: [&str; 9] = [
     "new consumer leader",
     "lost quorum",
     "Catchup for stream 'A > LOG' complete",
-    "the log is up to date, and this server votes in full",
-    "has opened its log again",
-    "applies its log again",
+    "the log is up to date, and this server votes normally again",
+    "reopened its log",
+    "resumed applying its RAFT log",
     "is damaged on this server",
     "is repaired",
 ];
