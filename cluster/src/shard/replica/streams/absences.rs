@@ -566,7 +566,7 @@ mod tests {
     use crate::shard::Settings;
     use crate::shard::tests::lost_peers::{reports, stored_on};
     use crate::shard::tests::repair::counts;
-    use crate::shard::tests::script::{error_code, merged};
+    use crate::shard::tests::script::merged;
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
     use jetstream::disk::{Disk, OpenMode};
     use jetstream::problem::Kind;
@@ -669,7 +669,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_makes_no_backup_before_it_knows_what_it_lacks() {
+    fn a_leader_serves_no_request_before_it_knows_what_it_lacks() {
         let mut cluster = filled(json!({}));
         for server in 0..3 {
             kill(&mut cluster, server);
@@ -677,10 +677,20 @@ mod tests {
         }
         cluster.mute(&[super::PREFIX]);
         (0..3).for_each(|server| cluster.start(server));
-        let leader = cluster.leading("S");
-        let request = json!({ "deliver_subject": "backup", "no_consumers": true }).to_string();
-        let reply = cluster.ask(leader, "$JS.API.STREAM.SNAPSHOT.S", &request).expect("a reply");
-        assert_eq!(error_code(&reply), 10008, "{reply}");
+        cluster.run_until(|cluster| cluster.elected("S").is_some());
+        let leader = cluster.elected("S").expect("a leader");
+        let replies = cluster.subscribe(leader, "reply");
+        for (call, request) in [
+            ("SNAPSHOT", json!({ "deliver_subject": "backup", "no_consumers": true })),
+            ("MSG.GET", json!({ "seq": 1 })),
+            ("PURGE", json!({ "keep": 99 })),
+            ("INFO", json!({})),
+        ] {
+            let subject = format!("$JS.API.STREAM.{call}.S");
+            cluster.publish(leader, &subject, "reply", "", &request.to_string());
+        }
+        cluster.seconds(1);
+        assert_eq!(cluster.take_json(replies), Vec::<serde_json::Value>::new());
     }
 
     #[test]
