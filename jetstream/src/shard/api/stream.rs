@@ -101,7 +101,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         let planner = cx.catalog.planner(request.account);
         let config = planner.assign_update(old, consumers, &body.config, body.pedantic)?;
         let update = StreamUpdate::new(&entry.stream, config, false);
-        let update = move |store: &mut dyn Store| update.store(store, now);
+        let update = move |store: &mut dyn Store| update.store_or_refuse(store, now);
         let cost = entry.cost_of_change();
         request.on_store(entry, cost, update, cx, |entry, request, updated, cx| {
             entry.adopt_config(updated, cx)?;

@@ -9,7 +9,7 @@ use crate::store::limits::{Limits, raises_age};
 use crate::stream::Stream;
 use crate::util::time::Timestamp;
 
-/// A new configuration, and the outcome of storing it. The stream adopts it even after an error.
+/// The configuration that a stream must adopt, and the outcome of storing the new configuration.
 pub(crate) type Updated = (StreamConfig, StoreResult<()>);
 
 /// A stream's new configuration on its way to the store.
@@ -28,7 +28,17 @@ impl StreamUpdate {
         StreamUpdate { config, limits, follows_log, expires_first }
     }
 
-    /// Gives the configuration to `store`, on any thread.
+    /// Like [`StreamUpdate::store`] for a single server, where only the store remembers the
+    /// configuration. After an error, the stream therefore runs with the store's configuration.
+    pub(crate) fn store_or_refuse(self, store: &mut dyn Store, now: Timestamp) -> Updated {
+        match self.store(store, now) {
+            (_, Err(error)) => (store.config().clone(), Err(error)),
+            stored => stored,
+        }
+    }
+
+    /// Gives the configuration to `store`, on any thread. The stream adopts the configuration even
+    /// after an error, because the meta group has committed the configuration.
     pub(crate) fn store(self, store: &mut dyn Store, now: Timestamp) -> Updated {
         let mut update = || {
             if self.expires_first {
