@@ -19,6 +19,7 @@ use crate::headers;
 use crate::store::Access;
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
+use crate::store::lease::StoreSlot;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -192,7 +193,8 @@ impl Stream {
             || has_limit
             || config.max_msgs_per_subject > 0
             || self.context.is_encrypted
-            || self.failure.refusal().is_some())
+            || self.failure.refusal().is_some()
+            || matches!(&self.store, StoreSlot::Free(store) if store.flush_waits()))
         {
             return None;
         }

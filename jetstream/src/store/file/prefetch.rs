@@ -1,5 +1,5 @@
-//! Loading ahead the blocks that a publish or a removal will need, writing the key of a new block,
-//! and making room on a full disk.
+//! Loading ahead the blocks that a publish or a removal will need, preparing the directory and the
+//! key of a new block, and making room on a full disk.
 
 use super::FileStore;
 use crate::config::DiscardPolicy;
@@ -28,6 +28,12 @@ impl FileStore {
                     && !self.can_read_cold(position, seq)
                 {
                     self.load_block(position)?;
+                }
+
+                // A new block needs the message directory, which a purge is replacing.
+                if self.syncs.is_purging() && !self.last_block_takes(*bytes) {
+                    self.meter.spend_slowly(0)?;
+                    self.settle_purge()?;
                 }
 
                 if let Some(index) = self.missing_key()
