@@ -415,6 +415,7 @@ impl Consumer {
         self.index_subjects(turn);
         self.configure_dead_letters(turn);
         self.forget_removed_redeliveries(turn);
+        self.look_for_gone_exhausted(turn);
 
         if recovering || self.skip_list.as_ref().is_some_and(|list| !list.is_built) {
             // Lists and monitoring show this upper bound until a job has counted.

@@ -22,6 +22,8 @@ pub(super) enum Pass {
     FindActivity { from: StreamSequence, latest: Timestamp },
     /// Giving up messages that left the stream while the consumer did not run.
     DropGone,
+    /// Forgetting messages that have had their last delivery, and have left the middle of the stream.
+    DropGoneExhausted { from: StreamSequence },
     /// Ending the dead letters of a consumer that has switched them off.
     EndDeadLetters(Unsettled),
 }
@@ -45,6 +47,7 @@ impl Consumer {
             Pass::Redeliver { from, through } => self.redeliver_step(from, through, turn.now),
             Pass::FindActivity { from, latest } => self.check_inactivity_from(turn, from, latest),
             Pass::DropGone => self.drop_gone(turn),
+            Pass::DropGoneExhausted { from } => self.drop_gone_exhausted(turn, from),
             Pass::EndDeadLetters(unsettled) => self.end_dead_letters(turn, unsettled),
         }
         if self.passes.is_empty() {

@@ -2,7 +2,7 @@
 
 use super::acks::UNACKED_DELETED;
 use super::delivery::load_known;
-use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
 use super::replicated::ConsumerOp;
 use super::{Consumer, Turn};
 use crate::config::{AckPolicy, RetentionPolicy};
@@ -71,6 +71,12 @@ impl Consumer {
             return;
         }
         self.uncount_removed(sequence, subject);
+        self.forget_removed(turn, sequence);
+        self.check_invariants();
+    }
+
+    /// Forgets the deliveries of a message that has left the stream.
+    fn forget_removed(&mut self, turn: &mut Turn<'_>, sequence: StreamSequence) {
         if self.progress.pending.contains_key(&sequence) {
             self.terminate_gone(turn, sequence, UNACKED_DELETED);
         } else if self.progress.redelivered.remove(&sequence).is_some() {
@@ -78,7 +84,6 @@ impl Consumer {
             // With sequence 0, only the count of redeliveries is forgotten.
             self.record_acked(0.into(), sequence, turn.now);
         }
-        self.check_invariants();
     }
 
     fn uncount_removed(&mut self, sequence: StreamSequence, subject: &[u8]) {
@@ -109,9 +114,41 @@ impl Consumer {
         let is_done = self.check_floor(turn);
         if is_done {
             self.recount(turn);
+            self.look_for_gone_exhausted(turn);
         }
         self.check_invariants();
         is_done
+    }
+
+    /// Starts a [`Pass::DropGoneExhausted`] after removals whose sequences the consumer does not
+    /// know. A redelivery notices any other message that is gone.
+    pub(super) fn look_for_gone_exhausted(&mut self, turn: &mut Turn<'_>) {
+        let state = turn.store.fast_state();
+        let span = state.last_seq.get().saturating_sub(state.first_seq.previous().get());
+        if state.messages < span && !self.progress.redelivered.is_empty() {
+            self.passes.retain(|pass| !matches!(pass, Pass::DropGoneExhausted { .. }));
+            self.passes.push(Pass::DropGoneExhausted { from: StreamSequence::ZERO });
+        }
+    }
+
+    /// A part of [`Pass::DropGoneExhausted`].
+    pub(super) fn drop_gone_exhausted(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
+        let rest = self.progress.redelivered.range(from..).map(|(stream, _)| *stream);
+        let mut part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN + 1).collect();
+        if part.len() > MAX_CHECKED_PER_TURN
+            && let Some(from) = part.pop()
+        {
+            self.passes.push(Pass::DropGoneExhausted { from });
+        }
+
+        work_counter::count(part.len());
+        for stream in part {
+            let is_delivered_again = self.progress.pending.contains_key(&stream)
+                && self.max_deliver().is_none_or(|max| self.progress.next_count(stream) <= max);
+            if !is_delivered_again && is_gone(&mut turn.store, stream) {
+                self.forget_removed(turn, stream);
+            }
+        }
     }
 
     /// Has all replicas forget a part of the redeliveries below the stream's first message. False

@@ -180,7 +180,8 @@ impl ConsumerSet {
         self.record_refiltered(id);
     }
 
-    /// Records a consumer that was updated or recovered: its deliveries may not match its filters.
+    /// Records a consumer that was updated, recovered or elected: its deliveries may not match its
+    /// filters.
     pub(crate) fn record_refiltered(&mut self, id: ConsumerId) {
         if self.get(id).is_some_and(|entry| entry.consumer.holds_deliveries()) {
             self.refiltered.insert(id);

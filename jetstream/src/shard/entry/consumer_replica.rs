@@ -398,6 +398,7 @@ impl StreamEntry {
 
         self.end_requests(id, requests, &pin_fields, cx);
         if leads {
+            self.consumers.record_refiltered(id);
             let first_info = if is_new { self.consumer_info(id, true, cx) } else { None };
             if let Some(unsent) = self.consumers.get_mut(id).and_then(|entry| entry.unsent.as_mut())
             {
