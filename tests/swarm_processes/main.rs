@@ -72,10 +72,7 @@ fn execute(program: &Program, tally: &mut Tally) -> (Result<(), Violation>, Stri
 }
 
 fn defect_name(violation: &Violation) -> Option<&'static str> {
-    static DEFECTS: LazyLock<Vec<KnownDefect>> = LazyLock::new(|| {
-        let own = KnownDefect::in_directory(&format!("{DIRECTORY}/known_defects"));
-        KnownDefect::all().into_iter().chain(own).collect()
-    });
+    static DEFECTS: LazyLock<Vec<KnownDefect>> = LazyLock::new(KnownDefect::all);
     DEFECTS.iter().find(|defect| defect.explains(violation)).map(|defect| defect.name.as_str())
 }
 

@@ -3,6 +3,7 @@
 //! [`ConsumerOp::Dropped`] is written as a delivery with number and count 0. The Go server
 //! ignores that as one below the ack floor; an unknown code would stop it.
 //! [`ConsumerOp::Run`] is such a delivery of message 0, followed by its own fields.
+//! [`ConsumerOp::Exhausted`] is the delivery that the Go server writes for it, followed by a mark.
 //! Our other additions are written as the end of a pull request that cannot exist: its subject has
 //! spaces.
 
@@ -24,6 +25,8 @@ const RESET: u8 = 18;
 /// Our extension, behind the sequences of an acknowledgement, where the Go server does not look:
 /// the stream's leader may defer the removal of the message.
 const DEFERRABLE: u8 = 1;
+/// Our extension, behind the time of a delivery, where the Go server does not look.
+const EXHAUSTED: u8 = 1;
 
 /// The "reply subject" of [`ConsumerOp::StreamEnd`], before the sequence.
 const STREAM_END: &[u8] = b" end ";
@@ -49,6 +52,8 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
             let stream = StreamSequence::new(stream);
             if consumer.is_zero() && count == 0 {
                 decode_run(rest).unwrap_or(ConsumerOp::Dropped(stream))
+            } else if rest.first() == Some(&EXHAUSTED) {
+                ConsumerOp::Exhausted { consumer, stream, count, timestamp }
             } else {
                 ConsumerOp::Delivered { consumer, stream, count, timestamp }
             }
@@ -119,6 +124,10 @@ fn encode_into(op: &ConsumerOp, out: &mut Vec<u8>) {
                 put_uvarint(out, number);
             }
             put_varint(out, timestamp.nanos());
+        }
+        &ConsumerOp::Exhausted { consumer, stream, count, timestamp } => {
+            encode_into(&ConsumerOp::Delivered { consumer, stream, count, timestamp }, out);
+            out.push(EXHAUSTED);
         }
         ConsumerOp::Acked { consumer, stream } => {
             out.push(ACKED);

@@ -95,6 +95,7 @@ fn operations_of_consumers_come_back() {
     let timestamp = Timestamp::from_nanos(1_700_000_000_000_000_001);
     for op in [
         ConsumerOp::Delivered { consumer, stream, count: 2, timestamp },
+        ConsumerOp::Exhausted { consumer, stream, count: 3, timestamp },
         ConsumerOp::Acked { consumer, stream },
         ConsumerOp::Dropped(stream),
         ConsumerOp::Skip(stream),

@@ -649,6 +649,22 @@ impl Consumer {
         self.last_delivery = Some(now);
     }
 
+    /// Persists and proposes that a message has reached `max_deliver`.
+    fn record_exhausted(
+        &mut self,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+        count: u64,
+        timestamp: Timestamp,
+        now: Timestamp,
+    ) {
+        self.store.linger(now);
+        // The store only refuses updates that it does not need.
+        let _ = self.store.update_exhausted(consumer, stream, count, timestamp);
+        self.propose(ConsumerOp::Exhausted { consumer, stream, count, timestamp });
+        self.last_delivery = Some(now);
+    }
+
     /// Persists and proposes an acknowledgement.
     fn record_acked(&mut self, consumer: ConsumerSequence, stream: StreamSequence, now: Timestamp) {
         // That a message was not pending is no error here.

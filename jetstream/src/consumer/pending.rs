@@ -199,7 +199,7 @@ impl Consumer {
     pub(super) fn give_up(&mut self, stream: StreamSequence, count: u64, now: Timestamp) {
         self.ready |= self.is_at_max_ack_pending();
         if let Some(pending) = self.progress.pending.remove(&stream) {
-            self.record_delivered(pending.sequence, stream, count, pending.timestamp, now);
+            self.record_exhausted(pending.sequence, stream, count, pending.timestamp, now);
             self.progress.raise_floor(pending.sequence, stream);
             self.forget_pending(stream);
         }

@@ -33,6 +33,18 @@ pub enum ConsumerOp {
         /// The time of the delivery.
         timestamp: Timestamp,
     },
+    /// A message has reached `max_deliver`, and is no longer pending. A replica cannot tell that from
+    /// the count, because an update of `max_deliver` has no place in the consumer's log.
+    Exhausted {
+        /// The number of the message's first delivery.
+        consumer: ConsumerSequence,
+        /// The message.
+        stream: StreamSequence,
+        /// The count that a further delivery would have.
+        count: u64,
+        /// The time of the last delivery.
+        timestamp: Timestamp,
+    },
     /// A message was acknowledged.
     Acked {
         /// The number of its delivery.
@@ -71,6 +83,10 @@ impl ConsumerOp {
             ConsumerOp::Delivered { consumer, stream, count, timestamp } => {
                 let timestamp = moved(*timestamp, clock_offset);
                 let _ = store.update_delivered(*consumer, *stream, *count, timestamp);
+            }
+            ConsumerOp::Exhausted { consumer, stream, count, timestamp } => {
+                let timestamp = moved(*timestamp, clock_offset);
+                let _ = store.update_exhausted(*consumer, *stream, *count, timestamp);
             }
             ConsumerOp::Acked { consumer, stream } => {
                 let _ = store.update_acks(*consumer, *stream);
@@ -385,7 +401,9 @@ impl Consumer {
     pub fn record_activity(&mut self, op: &ConsumerOp, now: Timestamp) {
         match op {
             _ if !self.is_asleep() => {}
-            ConsumerOp::Delivered { .. } => self.last_delivery = Some(now),
+            ConsumerOp::Delivered { .. } | ConsumerOp::Exhausted { .. } => {
+                self.last_delivery = Some(now);
+            }
             ConsumerOp::Acked { .. } | ConsumerOp::Dropped(_) => self.last_ack = Some(now),
             ConsumerOp::Pinned(id) => self.set_inheritable_pin(&String::from_utf8_lossy(id)),
             ConsumerOp::Reset(..) => {

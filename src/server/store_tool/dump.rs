@@ -270,6 +270,10 @@ fn describe_consumer(op: &ConsumerOp) -> Value {
             "op": "delivered", "consumer_seq": consumer, "seq": stream,
             "count": count, "time": timestamp,
         }),
+        ConsumerOp::Exhausted { consumer, stream, count, timestamp } => json!({
+            "op": "exhausted", "consumer_seq": consumer, "seq": stream,
+            "count": count, "time": timestamp,
+        }),
         ConsumerOp::Acked { consumer, stream } => {
             json!({"op": "acked", "consumer_seq": consumer, "seq": stream})
         }

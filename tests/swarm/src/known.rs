@@ -34,11 +34,7 @@ impl KnownDefect {
     ///
     /// If a file is unreadable or malformed.
     pub fn all() -> Vec<KnownDefect> {
-        KnownDefect::in_directory(concat!(env!("CARGO_MANIFEST_DIR"), "/known_defects"))
-    }
-
-    /// Reads the open defects in another directory. Panics like [`KnownDefect::all`].
-    pub fn in_directory(dir: &str) -> Vec<KnownDefect> {
+        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/known_defects");
         let mut defects = Vec::new();
         for entry in fs::read_dir(dir).expect(dir) {
             let path = entry.expect(dir).path();

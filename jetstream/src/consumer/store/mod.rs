@@ -208,6 +208,23 @@ impl ConsumerStore {
         self.changed(changed, Ok(()))
     }
 
+    /// Like [`ConsumerStore::update_delivered`] for a `count` beyond the leader's `max_deliver`.
+    pub(super) fn update_exhausted(
+        &mut self,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+        count: u64,
+        timestamp: Timestamp,
+    ) -> StoreResult<()> {
+        self.check_open()?;
+        let changed =
+            self.state.update_delivered(&self.config, consumer, stream, count, timestamp)?;
+        if changed {
+            self.state.pending.remove(&stream);
+        }
+        self.changed(changed, Ok(()))
+    }
+
     /// A message was acknowledged.
     ///
     /// # Errors

@@ -232,8 +232,14 @@ impl ConsumerEntry {
 
     /// Whether all proposals are deliveries that await an acknowledgement, and so remove no message.
     pub fn proposes_only_deliveries(&self) -> bool {
-        let is_delivery =
-            |op: &ConsumerOp| matches!(op, ConsumerOp::Delivered { .. } | ConsumerOp::Run { .. });
+        let is_delivery = |op: &ConsumerOp| {
+            matches!(
+                op,
+                ConsumerOp::Delivered { .. }
+                    | ConsumerOp::Exhausted { .. }
+                    | ConsumerOp::Run { .. }
+            )
+        };
         self.consumer.config().ack_policy != AckPolicy::None
             && self.unsent.as_deref().is_some_and(|it| it.proposals.iter().all(is_delivery))
     }
