@@ -669,7 +669,7 @@ impl FileStore {
     fn recover_timers(&mut self, now: Timestamp) -> StoreResult<()> {
         let next = self.totals.last.seq + 1;
         if self.config.allow_msg_ttl {
-            let (wheel, high) = self.read_timers(&self.paths.ttl_db(), "TTL", TimeWheel::decode);
+            let (wheel, high) = self.read_timers(&self.paths.ttl_db(), "TTL", TimeWheel::decode)?;
             self.expiry.ttls = Some(wheel);
             let from = high.max(self.totals.first.seq);
             if self.totals.messages > 0 && from < next {
@@ -680,7 +680,7 @@ impl FileStore {
         if self.config.allow_msg_schedules {
             let path = self.paths.schedules_db();
             let (schedules, high) =
-                self.read_timers(&path, "message scheduling", Schedules::decode);
+                self.read_timers(&path, "message scheduling", Schedules::decode)?;
             // Beside a current index, the file is lost and not just unwritten. So firings may be gone.
             let since = (high == 0 && self.index.is_on_disk()).then_some(now);
             self.replay_schedules(schedules, high, since, now)?;
@@ -695,15 +695,22 @@ impl FileStore {
         path: &Path,
         what: &str,
         decode: impl FnOnce(&[u8]) -> Result<(T, u64), E>,
-    ) -> (T, u64) {
+    ) -> StoreResult<(T, u64)> {
         match self.disk.read(path).map(|file| decode(&file)) {
-            Ok(Ok((timers, high))) if high <= self.totals.last.seq + 1 => return (timers, high),
+            Ok(Ok((timers, high))) if high <= self.totals.last.seq + 1 => {
+                return Ok((timers, high));
+            }
+            // Once the store has used the lost sequences again, the file would seem to cover them.
+            Ok(Ok(_)) => {
+                self.remove_file(path)?;
+                self.syncs.names_changed();
+            }
             Ok(Err(error)) => {
                 self.warn(format!("Recovering {what} state from index errored: {error}"));
                 let _ = remove_file_if_exists(self.disk.as_ref(), path);
             }
-            _ => {}
+            Err(_) => {}
         }
-        (T::default(), 0)
+        Ok((T::default(), 0))
     }
 }

@@ -101,6 +101,22 @@ fn a_cancelled_schedule_that_the_file_lists_does_not_fire() {
     assert!(schedules(&mut rig).is_empty());
 }
 
+/// The file was ignored but stayed, and the next recovery took it for a list of the new messages.
+#[test]
+fn a_file_from_before_the_loss_of_the_end_hides_no_later_schedule() {
+    let mut rig = scheduling();
+    rig.put("other", "stays");
+    let ahead = schedules(&mut rig).encode(4);
+    rig.write_file("sched.db", &ahead);
+    rig.kill_after_sync();
+
+    for subject in ["one", "two", "three"] {
+        rig.put_with(subject, HOURLY, "");
+    }
+    rig.kill_after_sync();
+    assert_eq!(schedules(&mut rig).len(), 3);
+}
+
 #[test]
 fn a_truncation_takes_the_schedules_of_its_messages() {
     let mut rig = scheduling();
