@@ -269,7 +269,7 @@ pub enum Fault {
     Observer,
     /// The server restarts with an empty disk.
     Wipe,
-    /// A stop or a kill, after which one bit of a message block changes.
+    /// A stop or a kill, after which two nearby bits of a message block change.
     FlipBit,
     /// A stop or a kill, after which a message block or an index disappears.
     RemoveFile,

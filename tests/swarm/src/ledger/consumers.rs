@@ -183,6 +183,10 @@ impl Ledger {
         } else {
             subscribed.max(now.saturating_sub(MAX_TRANSIT))
         };
+        // A copy that has lost its end gets the messages again, and its consumers return to that end.
+        let sent = self.messages[id].sent;
+        let is_refilled =
+            stream != self.messages[id].stream() && self.stream(stream).is_doubted(sent);
         let consumer = self.consumer(asset);
         require!(
             consumer.may_take(subject),
@@ -205,6 +209,7 @@ impl Ledger {
         if let Some(confirmed) = delivery.confirmed {
             let is_undone = confirmed.sequence == sequence
                 && confirmed.received < sent_after
+                && !is_refilled
                 && consumer.remembers(confirmed.sent);
             require!(
                 !is_undone,
@@ -217,8 +222,14 @@ impl Ledger {
     }
 
     /// Checks the info of a consumer with the ack policy `all`, which was requested after the
-    /// acknowledgement of `sequence` had been confirmed.
-    pub(crate) fn verify_ack_floor(&mut self, asset: &str, sequence: u64, info: &Value) -> Checked {
+    /// acknowledgement of the message `id` at `sequence` had been confirmed.
+    pub(crate) fn verify_ack_floor(
+        &mut self,
+        asset: &str,
+        (id, sequence): (MessageId, u64),
+        info: &Value,
+        now: Time,
+    ) -> Checked {
         let (stream, _) = asset.split_once('.').expect("STREAM.NAME");
         let is_disturbed = self.is_disturbed;
         let consumer = self.consumer(asset);
@@ -226,8 +237,12 @@ impl Ledger {
         let is_plain = consumer.requests == 1
             && consumer.doubted_until.is_none()
             && consumer.configs.always(|rules| rules.max_deliver == u64::MAX);
+        // The floor need not pass a message that had left the stream before its acknowledgement.
         require!(
-            floor >= sequence || is_disturbed || !is_plain,
+            floor >= sequence
+                || is_disturbed
+                || !is_plain
+                || self.may_have_removed(stream, id, sequence, now),
             WrongCount,
             stream,
             "{asset} has the ack floor {floor} after it has confirmed sequence {sequence}"

@@ -841,6 +841,19 @@ impl Ledger {
         stored
     }
 
+    /// Whether a request or a limit may have removed a message that a stream has had.
+    pub(super) fn may_have_removed(
+        &self,
+        name: &str,
+        id: MessageId,
+        sequence: u64,
+        now: Time,
+    ) -> bool {
+        let (survey, present) = (Survey::default(), BTreeMap::new());
+        let stay = Stay { sequence: Some(sequence), since: self.messages[id].sent, until: now };
+        Judge::new(self, &survey, &present, now).removed(name, id, stay) != Removed::No
+    }
+
     /// The messages with these sequences that a consumer must have delivered before a later message.
     pub(super) fn owed_in_order(
         &self,
@@ -864,7 +877,11 @@ impl Ledger {
         owed.map(|(id, _)| *id).collect()
     }
 
+    /// Whether a schedule may be stored without a timer: a message has cancelled the schedule, or
+    /// damage has brought the schedule back after its firing.
     pub(super) fn may_be_cancelled(&self, schedule: MessageId) -> bool {
+        let message = &self.messages[schedule];
         self.cancellations.get(&schedule).is_some_and(|ids| !ids.is_empty())
+            || self.streams[message.stream()].lifetime.damaged >= Some(message.sent)
     }
 }

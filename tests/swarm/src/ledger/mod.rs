@@ -183,9 +183,13 @@ struct Stream {
 struct Lifetime {
     /// The stream may have used a sequence twice.
     has_rewound: bool,
+    /// When the stream last may have lost the consumers of its copies.
+    replaced: Time,
     has_changed_retention: bool,
     has_been_in_memory: bool,
     has_been_full_mirror: bool,
+    /// When damaged files last may have lost the record of a removal on a majority of the replicas.
+    damaged: Option<Time>,
     /// The configurations that the operator's copy of the directory may have.
     copied_configs: Vec<StreamRules>,
     /// The stream has been a work queue, whose limits and times to live discard jobs.
@@ -208,6 +212,13 @@ impl Stream {
         self.doubts.push(until);
         self.lifetime.has_rewound = true;
         self.lifetime.events.insert(event);
+    }
+
+    /// Whether a request without a reply may have removed messages that a crash then brought back.
+    /// The consumers have forgotten those messages.
+    fn may_undo_removals(&self) -> bool {
+        !self.configs.unconfirmed.is_empty()
+            || self.removals.iter().any(|it| it.outcome == Outcome::Unknown)
     }
 
     fn fewest_replicas(&self) -> u64 {
@@ -284,6 +295,12 @@ impl Ledger {
     pub(crate) fn memory_streams(&self) -> Vec<String> {
         let streams = self.streams.iter().filter(|(_, it)| it.lifetime.has_been_in_memory);
         streams.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Whether a copy that heard from its origin at this time still has its consumer there. A copy
+    /// notices only after some heartbeats that its origin was replaced.
+    pub(crate) fn is_same_origin(&self, origin: &str, heard: Time) -> bool {
+        self.streams.get(origin).is_none_or(|it| it.lifetime.replaced <= heard)
     }
 
     /// Whether a stream has had exactly one replica since the last check.
@@ -433,6 +450,7 @@ impl Ledger {
         }
 
         stream.configs.answer(outcome);
+        stream.lifetime.replaced = now;
         // Faults may have added doubts meanwhile, but only a request adds an open doubt.
         if let Some(doubt) = stream.doubts.iter_mut().rfind(|until| **until == NEXT_CHECK) {
             *doubt = settled;
@@ -502,6 +520,7 @@ impl Ledger {
         let settled = self.settled(outcome, now);
         let stream = self.stream(name);
         stream.configs.answer(outcome);
+        stream.lifetime.replaced = now;
         if let Some(doubt) = stream.doubts.iter_mut().rfind(|until| **until == NEXT_CHECK) {
             *doubt = settled;
         }
@@ -526,6 +545,7 @@ impl Ledger {
     pub(crate) fn older_directory(&mut self, name: &str, now: Time) {
         self.rewind(name, "older directory", now);
         let Stream { configs, lifetime, .. } = self.stream(name);
+        lifetime.replaced = now;
         // The operator may have a request under way, which must remain the latest.
         configs.seen.splice(..0, lifetime.copied_configs.clone());
         configs.unconfirmed.splice(..0, lifetime.copied_configs.iter().cloned().map(Some));
@@ -586,6 +606,12 @@ impl Ledger {
                     // The messages of a restore that has just ended count as a nanosecond younger.
                     stream.doubt(until + Duration::from_nanos(1), "loss");
                     stream.linked_origins.clear();
+                    if loses_everything {
+                        stream.lifetime.replaced = until;
+                    }
+                    if loss == Loss::Files(name) {
+                        stream.lifetime.damaged = Some(until);
+                    }
                     // In a cluster, the meta group remembers the stream.
                     stream.configs.may_vanish |=
                         self.is_standalone && (is_in_memory || loss == Loss::Disk);

@@ -294,6 +294,7 @@ impl Ledger {
     ) -> Checked {
         let Some(consumer) = self.streams[name].consumers.get(consumer_name) else { return Ok(()) };
         let is_counted = consumer.requests == 1
+            && !self.streams[name].may_undo_removals()
             && consumer.configs.always(|rules| rules.is_explicit && rules.max_deliver > 1);
         let exhausted = consumer.deliveries.iter().filter(|(id, delivery)| {
             delivery.finished.is_none()
@@ -454,6 +455,10 @@ impl Ledger {
                 }
             }
 
+            if stream.may_undo_removals() {
+                let deliveries = stream.consumers.values_mut().flat_map(|it| &mut it.deliveries);
+                deliveries.for_each(|(_, delivery)| delivery.exhausted = None);
+            }
             stream.configs = Configs::observed(surveyed.map(|it| it.rules.clone()));
             // A purge up to a sequence makes a mirror skip messages that have yet to be published.
             let is_mirror = surveyed.is_some_and(|it| it.rules.is_mirror);

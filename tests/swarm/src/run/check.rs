@@ -187,16 +187,17 @@ impl Runner<'_> {
         self.require_health()?;
         let mut infos = Vec::new();
         for name in self.ledger.stream_names() {
+            let asked = self.now();
             let Some(info) = self.info(&name, "STREAM.INFO")? else { continue };
             let desired = &info["cluster"]["desired"];
             require!(desired.is_null(), NotHealed, &name, "the stream is still moving: {desired}");
             let consumers = self.consumers_of(&name, is_drained)?;
-            infos.push((name, info, consumers));
+            infos.push((name, asked, info, consumers));
         }
 
         // No time passes from here on, so that the contents belong to one moment.
         let mut survey = Survey { is_drained, ..Survey::default() };
-        for (name, info, consumers) in infos {
+        for (name, asked, info, consumers) in infos {
             let peers = 1 + elements(&info["cluster"]["replicas"]).count();
             let content = self.common_content(&name, peers)?;
             verify_state(&name, &info["state"], &content)?;
@@ -206,7 +207,13 @@ impl Runner<'_> {
 
             let mut stream = SurveyedStream::new(info["config"].clone(), peers, content, consumers);
             let origins = elements(&info["sources"]).chain([&info["mirror"]]);
-            let connected = origins.filter(|it| it["active"].is_u64() && it["error"].is_null());
+            let connected = origins.filter(|it| {
+                let Some(silence) = it["active"].as_u64().map(Duration::from_nanos) else {
+                    return false;
+                };
+                it["error"].is_null()
+                    && self.ledger.is_same_origin(&text(&it["name"]), asked.saturating_sub(silence))
+            });
             stream.connected_origins = connected.map(|it| text(&it["name"])).collect();
             survey.streams.insert(name, stream);
         }

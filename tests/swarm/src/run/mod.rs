@@ -130,6 +130,7 @@ enum Requester {
     /// A request for the info of a consumer that has confirmed all messages up to `sequence`.
     AckFloor {
         consumer: String,
+        id: MessageId,
         sequence: u64,
     },
     Nobody,
@@ -292,12 +293,13 @@ impl Runner<'_> {
                                 key.0,
                                 key.1,
                                 info,
-                                Requester::AckFloor { consumer, sequence },
+                                Requester::AckFloor { consumer, id, sequence },
                             );
                         }
                     }
-                    Requester::AckFloor { consumer, sequence } => {
-                        self.ledger.verify_ack_floor(&consumer, sequence, &classify(&reply).1)?
+                    Requester::AckFloor { consumer, id, sequence } => {
+                        let (info, now) = (classify(&reply).1, self.now());
+                        self.ledger.verify_ack_floor(&consumer, (id, sequence), &info, now)?
                     }
                     Requester::Worker { .. } | Requester::Nobody => {}
                 }

@@ -206,7 +206,12 @@ impl Simulator {
                 .expect("the disk works"),
             _ => {
                 let length = disk.read(path).expect("the disk works").len();
-                disk.flip_bit(path, choice as usize / 8 % length.max(1), choice as u8 % 8);
+                let first = choice as usize / 8 % length.max(1);
+                // A record's checksum does not cover the lengths of its subject and header, which
+                // take 2 and 4 bytes. Of two bytes at this distance, a checksum covers at least one.
+                for position in [first, first + 4].into_iter().filter(|it| *it < length) {
+                    disk.flip_bit(path, position, choice as u8 % 8);
+                }
             }
         }
         disk.sync_all();
