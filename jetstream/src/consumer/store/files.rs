@@ -239,12 +239,15 @@ impl ConsumerFiles {
         format!("{}.{}", self.directory.stream, self.name)
     }
 
-    /// The stored state in the clear; `None` when there is none.
+    /// The stored state in the clear; `None` when there is none. The first state is written in place,
+    /// so a power loss during the creation can leave an empty file or the beginning of that state.
     fn read_state(&self) -> StoreResult<Option<Vec<u8>>> {
         let Some(stored) = self.read(STATE)?.filter(|bytes| !bytes.is_empty()) else {
             return Ok(None);
         };
-        let Some(key) = &self.key else { return Ok(Some(stored)) };
+        let Some(key) = &self.key else {
+            return Ok(Some(stored).filter(|bytes| !codec::is_unfinished_start(bytes)));
+        };
         key.open(&stored).map(Some).or_else(|error| {
             // A change of keys may have been interrupted after the key was replaced.
             let side = self.read(STATE_SIDE)?.and_then(|side| key.open(&side).ok());

@@ -544,6 +544,16 @@ fn corrupt_state_fails_the_opening() {
     assert_eq!(files.open().map(|_| ()), Err(StoreError::CorruptState));
     files.disk.write_atomic(&path, b"", Durability::Synced).expect("written");
     assert_eq!(files.open().map(|store| store.has_state()), Ok(false), "empty is no state");
+
+    // A power loss has cut the first state short.
+    for cut in [&[22][..], &[22, 2], &[22, 2, 0, 0x80], &[22, 2, 0, 5, 0]] {
+        files.disk.write_atomic(&path, cut, Durability::Synced).expect("written");
+        assert_eq!(files.open().map(|store| store.has_state()), Ok(false), "{cut:?}");
+    }
+    for cut in [&[22, 2, 1][..], &[22, 2, 0, 0, 1]] {
+        files.disk.write_atomic(&path, cut, Durability::Synced).expect("written");
+        assert_eq!(files.open().map(|_| ()), Err(StoreError::CorruptState), "{cut:?}");
+    }
 }
 
 #[test]
