@@ -117,6 +117,11 @@ pub fn generate(seed: u64) -> Program {
     Program { setup, steps: generator.steps }
 }
 
+/// The stream whose subjects most messages of a stream have.
+fn origin_of(stream: &str) -> &'static str {
+    if stream == "B" { "B" } else { "A" }
+}
+
 #[derive(Default)]
 struct Generator {
     /// The state of SplitMix64.
@@ -134,12 +139,14 @@ struct Generator {
     consumers: Vec<String>,
     /// The subject that was published to last.
     last_subject: Option<String>,
-    /// The fields that select the subjects of each consumer.
+    /// The fields that select the subjects of each consumer that has filters and was not deleted.
     filters: BTreeMap<String, Map<String, Value>>,
     /// The `filter_subject` that a consumer was given last.
     last_filter: Option<String>,
     /// The steps under way are part of another operation, and so contain no further operation.
     is_nested: bool,
+    /// The first streams and consumers have been created.
+    has_begun: bool,
     /// This phase has deleted a stream. Further deletions would leave the ledger little to demand.
     has_replaced_stream: bool,
     /// The stream whose directory was copied last.
@@ -186,8 +193,8 @@ impl Generator {
 
     /// Chooses the values of a line's fields.
     fn values(&mut self, line: &str, stream: &str) -> Map<String, Value> {
-        let first_token = if stream == "B" { "B" } else { "A" };
-        let text = format!("{{{line}}}").replace("SEC", "000000000").replace('$', first_token);
+        let text =
+            format!("{{{line}}}").replace("SEC", "000000000").replace('$', origin_of(stream));
         let fields: BTreeMap<String, Vec<Value>> = serde_json::from_str(&text).expect(line);
         fields.into_iter().map(|(name, values)| (name, self.pick(&values))).collect()
     }
@@ -293,6 +300,7 @@ impl Generator {
 
     /// Adds the steps between two checks. Some phases have no fault, so their verdicts are certain.
     fn add_phase(&mut self) {
+        self.has_begun = true;
         self.has_replaced_stream = false;
         if self.has("steady traffic", 2) {
             self.publish_steadily();
@@ -301,7 +309,9 @@ impl Generator {
             self.poll();
         }
         // Otherwise the first operation meets streams that are empty or at rest.
-        if self.one_in(2) {
+        if self.has("history", 3) {
+            self.fill();
+        } else if self.one_in(2) {
             self.publish();
         }
 
@@ -309,7 +319,8 @@ impl Generator {
         actions.extend([Generator::publish as Operation; 4]);
         actions.extend([Generator::wait as Operation; 3]);
         if !self.faults.is_empty() && !self.one_in(5) {
-            actions.extend([Generator::fault as Operation; 3]);
+            let weight = if self.workload.favours("frequent faults") { 6 } else { 3 };
+            actions.extend(vec![Generator::fault as Operation; weight]);
         }
         for _ in 0..5 + self.below(if self.workload.is_focused() { 8 } else { 16 }) {
             self.pick(&actions)(self);
@@ -486,7 +497,7 @@ impl Generator {
         let stream = self.any_stream().to_owned();
         let request = match self.last_filter.clone() {
             // An operator drops the backlog of a consumer.
-            Some(filter) if self.one_in(2) => json!({ "filter": filter }),
+            Some(filter) if !self.one_in(3) => json!({ "filter": filter }),
             _ => self.one_setting(vocabulary::PURGE, &stream).into(),
         };
         self.steps.push(Step::Purge { stream, request });
@@ -595,7 +606,7 @@ impl Generator {
         let name = format!("{stream}.c{}", self.consumers.len());
         let mut config = Map::new();
         if self.has("filters", 2) && !self.one_in(4) {
-            config = self.one_setting(vocabulary::FILTER, stream);
+            config = self.filter(stream);
             self.filters.insert(name.clone(), config.clone());
         }
         config.extend(self.some_settings(vocabulary::CONSUMER, stream));
@@ -623,9 +634,24 @@ impl Generator {
             self.work(name);
         }
         // An application relies on a consumer as soon as the consumer is confirmed.
-        if self.last_subject.is_some() && !self.is_nested && !self.one_in(4) {
-            self.nest(Generator::publish);
+        if self.has_begun && !self.one_in(4) {
+            self.publish_everywhere(stream, 3, 0);
         }
+    }
+
+    /// The fields that select the subjects of a consumer.
+    fn filter(&mut self, stream: &str) -> Map<String, Value> {
+        let mut free = ["x", "y", "z"].map(|it| format!("{}.{it}", origin_of(stream))).to_vec();
+        for (_, taken) in self.filters.iter().filter(|(name, _)| name.starts_with(stream)) {
+            free.retain(|subject| taken["filter_subject"] != *subject);
+        }
+        if free.is_empty() || !self.has("disjoint filters", 4) {
+            return self.one_setting(vocabulary::FILTER, stream);
+        }
+        self.values(
+            &format!(r#""filter_subject": {}, "filter_subjects": [null]"#, json!(free)),
+            stream,
+        )
     }
 
     fn update_consumer(&mut self) {
@@ -637,8 +663,12 @@ impl Generator {
     /// Gives a consumer other filters, and perhaps its former filters again.
     fn change_filter(&mut self) {
         let name = self.any_consumer();
-        let filter = self.one_setting(vocabulary::FILTER, &name[..1]);
-        if let Some(former) = self.set_filter(&name, filter)
+        let filter = self.filter(&name[..1]);
+        let former = self.set_filter(&name, filter);
+        if self.chance("starts afresh", 6) {
+            self.purge();
+        }
+        if let Some(former) = former
             && !self.one_in(3)
         {
             self.meanwhile();
@@ -658,6 +688,7 @@ impl Generator {
         let any = self.any_consumer();
         let latest = self.consumers[self.consumers.len() - 1].clone();
         let name = if self.one_in(3) { any } else { latest };
+        self.filters.remove(&name);
         self.steps.push(Step::DeleteConsumer { name });
         if !self.one_in(3) {
             self.add_consumer();
@@ -817,7 +848,25 @@ impl Generator {
         } else if meets_timers {
             self.steps.push(Step::Wait { millis: 900 });
             self.nest(Generator::operate);
+        } else if !self.is_nested && self.has("paced", 3) {
+            self.steps.push(Step::Wait { millis: 200 });
         }
+    }
+
+    /// Publishes to all subjects of a stream, or of its origin, in turn.
+    fn publish_everywhere(&mut self, stream: &str, count: u64, padding: usize) {
+        let subject = format!("{}.*", origin_of(stream));
+        self.last_subject = Some(subject.replace('*', "x"));
+        self.steps.push(Step::Publish(Publish { subject, count, padding, ..Publish::default() }));
+    }
+
+    /// Gives the next operations something to act on: messages of all subjects, perhaps in several
+    /// blocks, which the copies and workers have had time to handle.
+    fn fill(&mut self) {
+        let padding = if self.has("large messages", 4) { 9_000 } else { 0 };
+        self.publish_everywhere("A", 9, padding);
+        let millis = self.pick(&[200, 1_000]);
+        self.steps.push(Step::Wait { millis });
     }
 
     /// Starts a producer that goes on through the steps and faults up to the next check.
@@ -863,9 +912,9 @@ impl Generator {
         if kind == Pause && fault.millis != 300 {
             fault.millis = fault.millis.clamp(4_000, 4_500);
         }
-        // A leader steps down only after ten seconds without a quorum.
-        if kind == Isolate && self.one_in(3) {
-            fault.millis = 12_000;
+        // A leader steps down only after ten to twenty seconds without a quorum.
+        if matches!(kind, Isolate | CutLink) && self.one_in(3) {
+            fault.millis = 24_000;
         }
         if stops && self.one_in(2) {
             fault.millis = self.pick(&[0, 300]);
@@ -887,12 +936,8 @@ impl Generator {
             OlderDirectory => {
                 let stream = match self.copied_directory.clone() {
                     Some(stream) if !self.one_in(4) => stream,
-                    _ => {
-                        fault.kind = CopyDirectory;
-                        self.unreplicated_stream()
-                    }
+                    _ => self.copy_directory(),
                 };
-                self.copied_directory = Some(stream.clone());
                 fault = FaultStep {
                     on: stream.clone(),
                     stream,
@@ -924,6 +969,23 @@ impl Generator {
         if !self.one_in(3) {
             self.publish();
         }
+        // The next fault meets the recovery from this fault.
+        if stops && !self.is_nested && self.has("series of faults", 4) && self.one_in(2) {
+            let millis = self.pick(&[20, 100, 300]) + if is_outage { 0 } else { end };
+            self.steps.push(Step::Wait { millis });
+            self.nest(Generator::fault);
+        }
+    }
+
+    /// Copies the directory of a stream, and lets the stream change. Returns the stream.
+    fn copy_directory(&mut self) -> String {
+        let stream = self.unreplicated_stream();
+        self.copied_directory = Some(stream.clone());
+        let (kind, on) = (Fault::CopyDirectory, stream.clone());
+        let copy = FaultStep { kind, on, stream: stream.clone(), ..FaultStep::default() };
+        self.steps.extend([Step::Fault(copy), Step::Wait { millis: 1_000 }]);
+        self.nest(Generator::meanwhile);
+        stream
     }
 
     /// Restarts servers once the workers have had time for their work. A check follows.

@@ -40,9 +40,9 @@ impl Default for Workload {
     }
 }
 
-pub(super) const WORKLOADS: [Workload; 17] = [
-    MIXED, MIXED, JOBS, FAN_OUT, FAN_OUT, RETRIES, BATCHES, TIMERS, TIMERS, COPIES, COPIES, COPIES,
-    BUCKET, READERS, CACHE, ARCHIVE, OPERATOR,
+pub(super) const WORKLOADS: [Workload; 20] = [
+    MIXED, MIXED, JOBS, JOBS, FAN_OUT, FAN_OUT, FAN_OUT, RETRIES, RETRIES, BATCHES, TIMERS, TIMERS,
+    COPIES, COPIES, COPIES, BUCKET, READERS, CACHE, ARCHIVE, OPERATOR,
 ];
 
 /// Any feature with any other feature.
@@ -57,9 +57,18 @@ const MIXED: Workload = Workload {
 
 /// Workers share out the subjects of a work queue.
 const JOBS: Workload = Workload {
+    cluster_percent: 60,
     retentions: &["workqueue"],
     consumers: &[1, 1, 2],
-    likely: &["filters", "fetches", "all subjects", "restart at rest"],
+    likely: &[
+        "filters",
+        "fetches",
+        "slow workers",
+        "history",
+        "starts afresh",
+        "all subjects",
+        "restart at rest",
+    ],
     operations: &[
         G::change_filter,
         G::change_filter,
@@ -96,7 +105,7 @@ const RETRIES: Workload = Workload {
     cluster_percent: 70,
     retentions: &["limits", "limits", "limits", "interest", "workqueue"],
     consumers: &[1, 2],
-    likely: &["failing jobs", "large messages", "bursts", "restart at rest"],
+    likely: &["failing jobs", "large messages", "history", "paced", "restart at rest"],
     operations: &[G::lower_limit, G::lower_limit, G::purge, G::delete_message, G::move_peers],
     ..MIXED
 };
@@ -142,7 +151,7 @@ const COPIES: Workload = Workload {
         G::purge,
         G::scale,
     ],
-    ..MIXED
+    faults: &[Fault::Stop, Fault::Kill, Fault::PowerLoss, Fault::OlderDirectory],
 };
 
 /// Clients write, delete and read keys.
@@ -163,12 +172,20 @@ const BUCKET: Workload = Workload {
 
 /// Clients keep reading the latest value while servers lose touch with each other.
 const READERS: Workload = Workload {
-    cluster_percent: 70,
+    cluster_percent: 100,
     retentions: &["limits"],
     consumers: &[0],
-    likely: &[r#""allow_direct": [true]"#, "polls", "steady traffic"],
+    likely: &[r#""allow_direct": [true]"#, "polls", "steady traffic", "frequent faults"],
     operations: &[G::put_and_delete, G::get, G::move_peers, G::update_stream],
-    faults: &[Fault::Isolate, Fault::Isolate, Fault::Pause, Fault::CutLink, Fault::Kill],
+    faults: &[
+        Fault::Isolate,
+        Fault::Isolate,
+        Fault::Isolate,
+        Fault::Pause,
+        Fault::CutLink,
+        Fault::LoseMessages,
+        Fault::Kill,
+    ],
 };
 
 /// Streams and consumers in memory meet restarts.
@@ -183,10 +200,17 @@ const CACHE: Workload = Workload {
 
 /// A stream of several blocks is read, trimmed and backed up, and its files fail.
 const ARCHIVE: Workload = Workload {
-    cluster_percent: 25,
+    cluster_percent: 50,
     retentions: &["limits"],
     consumers: &[0, 2, 3],
-    likely: &["large messages", "idleness", "compression", "reads back"],
+    likely: &[
+        "large messages",
+        "history",
+        "idleness",
+        "compression",
+        "reads back",
+        "frequent faults",
+    ],
     operations: &[G::get, G::delete_message, G::purge, G::lower_limit, G::back_up_and_restore],
     faults: &[
         Fault::PowerLoss,
@@ -194,7 +218,11 @@ const ARCHIVE: Workload = Workload {
         Fault::FullDisk,
         Fault::ReadError,
         Fault::MissingDirectory,
+        Fault::MissingDirectory,
         Fault::RemoveFile,
+        Fault::RemoveFile,
+        Fault::EmptyFile,
+        Fault::FlipBit,
     ],
 };
 
@@ -202,7 +230,7 @@ const ARCHIVE: Workload = Workload {
 const OPERATOR: Workload = Workload {
     cluster_percent: 70,
     consumers: &[1, 2, 3],
-    likely: &["steady traffic"],
+    likely: &["steady traffic", "series of faults"],
     operations: &[
         G::scale_or_move,
         G::move_peers,
@@ -212,6 +240,14 @@ const OPERATOR: Workload = Workload {
         G::update_stream,
         G::back_up_and_restore,
     ],
-    faults: &[Fault::Stop, Fault::Kill, Fault::Isolate, Fault::LameDuck, Fault::Wipe],
+    faults: &[
+        Fault::Stop,
+        Fault::Kill,
+        Fault::Isolate,
+        Fault::LameDuck,
+        Fault::Wipe,
+        Fault::LoseMessages,
+        Fault::SlowLink,
+    ],
     ..MIXED
 };
