@@ -38,6 +38,16 @@ const BLOCKS_PER_TICK: usize = 4;
 /// The pause after each block of the backlog, which leaves the disk and the store to clients.
 const BACKLOG_PAUSE_NANOS: i64 = 100_000_000;
 
+/// The pause of the backlog. A store has no clock, so it learns from the next tick when the work on a
+/// block has ended. On a slow disk, a pause that began with the work would leave clients no time.
+#[derive(Debug, Default, Clone, Copy)]
+enum BacklogPause {
+    #[default]
+    None,
+    FromNextTick,
+    Until(i64),
+}
+
 /// Which blocks have a summary file, and which are to get one. The module doc gives the rules.
 #[derive(Debug, Default)]
 pub(super) struct Summaries {
@@ -49,7 +59,7 @@ pub(super) struct Summaries {
     closed: BTreeSet<u32>,
     /// Blocks that were found without a summary, or have changed.
     backlog: BTreeSet<u32>,
-    backlog_paused_until: Option<i64>,
+    backlog_pause: BacklogPause,
     /// A search has met a closed block without an index.
     is_backlog_wanted: bool,
     /// Blocks whose summaries could not be written.
@@ -133,7 +143,9 @@ impl Summaries {
 
     /// Shifts the pause after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift_nanos(&mut self.backlog_paused_until);
+        if let BacklogPause::Until(end) = &mut self.backlog_pause {
+            step.shift_nanos([end]);
+        }
     }
 }
 
@@ -385,22 +397,28 @@ impl FileStore {
             return None;
         }
         let position = first_if_ready(&summaries.backlog)?;
-        Some((summaries.backlog_paused_until.unwrap_or(self.now), position))
+        match summaries.backlog_pause {
+            BacklogPause::None | BacklogPause::FromNextTick => Some((self.now, position)),
+            BacklogPause::Until(end) => Some((end, position)),
+        }
     }
 
     /// Writes the summaries that are due. A block that gets none is scanned by the next recovery.
     pub(super) fn write_summaries(&mut self) {
+        let pause = &mut self.maintenance.summaries.backlog_pause;
+        if matches!(pause, BacklogPause::FromNextTick) {
+            *pause = BacklogPause::Until(self.now.saturating_add(BACKLOG_PAUSE_NANOS));
+        }
+
         for _ in 0..BLOCKS_PER_TICK {
             let due = self.next_summary().filter(|(due, _)| *due <= self.now);
             let Some((_, position)) = due.filter(|_| self.failed.is_none()) else { return };
 
             let index = self.blocks[position].index;
             let summaries = &mut self.maintenance.summaries;
-            summaries.closed.remove(&index);
+            let is_of_backlog = !summaries.closed.remove(&index);
             summaries.postponed.remove(&index);
-            if summaries.backlog.remove(&index) {
-                summaries.backlog_paused_until = Some(self.now.saturating_add(BACKLOG_PAUSE_NANOS));
-            }
+            summaries.backlog.remove(&index);
 
             // The last free bytes are for messages.
             if !self.has_ample_room() {
@@ -408,6 +426,11 @@ impl FileStore {
             } else if let Err(error) = self.write_summary(position) {
                 self.maintenance.summaries.postponed.insert(index);
                 self.warn(format!("Could not write the summary of block {index}: {error}"));
+            }
+
+            if is_of_backlog {
+                self.maintenance.summaries.backlog_pause = BacklogPause::FromNextTick;
+                return;
             }
         }
     }

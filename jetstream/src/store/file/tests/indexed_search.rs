@@ -307,6 +307,27 @@ fn a_search_has_missing_older_and_corrupt_indexes_written_again() {
     }
 }
 
+/// If a block took longer than the pause, the next block was due at once, and a replay of twenty
+/// messages ended only when the whole stream was indexed.
+#[test]
+fn clients_get_the_store_between_two_indexes_however_slow_the_disk_is() {
+    let mut rig = spread().fork(1);
+    for file in rig.files(SUMMARY_SUFFIX) {
+        rig.disk.remove_file(&rig.file(&file)).unwrap();
+    }
+    rig.open();
+    replay(&mut rig);
+
+    for written in 1..=3 {
+        rig.tick_after(0.11);
+        assert!(rig.store().next_deadline().unwrap() <= rig.time());
+        // The tick has taken a second.
+        rig.tick_after(1.0);
+        assert_eq!(rig.files(SUMMARY_SUFFIX).len(), written);
+        assert_eq!(rig.store().next_deadline().unwrap().nanos(), rig.now + 100_000_000);
+    }
+}
+
 #[test]
 fn an_index_does_not_hide_the_loss_of_a_shortened_block() {
     let mut rig = spread();

@@ -84,6 +84,8 @@ impl Rig {
         self.store().sync().unwrap();
         for _ in 0..self.store().blocks.len() {
             self.tick_after(0.11);
+            let now = self.time();
+            self.store().tick(now).unwrap();
         }
     }
 
