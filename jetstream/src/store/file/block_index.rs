@@ -19,6 +19,7 @@
 
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
+use std::io;
 use std::ops::Range;
 
 use xxhash_rust::xxh64::xxh64;
@@ -28,7 +29,7 @@ use super::block::Block;
 use super::point_read::{COST_OF_SEEK, Marks};
 use super::record::{CHECKSUM_LEN, Checksum};
 use super::summary::SubjectGroups;
-use super::summary_file;
+use super::summary_file::{self, corrupt};
 use crate::disk::{DiskFile, OpenMode};
 use crate::util::varint::{put_uvarint, take_uvarint};
 use crate::util::work_counter;
@@ -328,11 +329,18 @@ pub(super) struct IndexReader<'a> {
     pub index: &'a BlockIndex,
     file: OnceCell<Option<Box<dyn DiskFile>>>,
     cost: Cell<u64>,
+    error: Cell<Option<io::Error>>,
 }
 
 impl<'a> IndexReader<'a> {
     pub(super) fn new(store: &'a FileStore, block: &'a Block, index: &'a BlockIndex) -> Self {
-        IndexReader { store, block, index, file: OnceCell::new(), cost: Cell::new(0) }
+        let (file, cost, error) = Default::default();
+        IndexReader { store, block, index, file, cost, error }
+    }
+
+    /// Why a method has returned `None`, unless a quick read has given up.
+    pub(super) fn failure(&self) -> io::Error {
+        self.error.take().unwrap_or_else(|| corrupt("a page is corrupt"))
     }
 
     /// The work of decoding so far, in bytes of a block that could have been loaded instead.
@@ -409,10 +417,11 @@ impl<'a> IndexReader<'a> {
                 // Further extents are close to the first.
                 let seek = if self.file.get().is_some() { COST_OF_SEEK / 16 } else { COST_OF_SEEK };
                 meter.spend(seek).ok()?;
-                let open = || disk.open(&paths.summary(self.block.index), OpenMode::Read).ok();
-                let file = self.file.get_or_init(open).as_deref()?;
+                let keep = |error| self.error.set(Some(error));
+                let open = || disk.open(&paths.summary(self.block.index), OpenMode::Read);
+                let file = self.file.get_or_init(|| open().map_err(keep).ok()).as_deref()?;
                 let packed = summary_file::read_sealed(file, offset + start, len, self.block);
-                Cow::Owned(summary_file::decompress(&packed.ok()??)?)
+                Cow::Owned(summary_file::decompress(&packed.map_err(keep).ok()??)?)
             }
         };
         self.pay_for(content)

@@ -7,10 +7,12 @@
 //! 4. The marks give the offset of each record (`point_read`).
 //!
 //! The index is derived data. After any problem with it, the search loads the block instead, and
-//! maintenance writes the block's summary again. Until a block has an index on the disk, a stream
-//! that exceeds its cache keeps one in memory (`growing_index`).
+//! maintenance writes the block's summary again. Corruption and read errors are logged. Until a
+//! block has an index on the disk, a stream that exceeds its cache keeps one in memory
+//! (`growing_index`).
 
 use std::collections::VecDeque;
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -353,20 +355,20 @@ impl FileStore {
     ) -> StoreResult<Option<T>> {
         let (result, cost) = {
             let reader = IndexReader::new(self, &self.blocks[position], index);
-            (read(&reader), reader.cost())
+            (read(&reader).ok_or_else(|| reader.failure()), reader.cost())
         };
         if self.meter.is_exceeded() {
             return Err(StoreError::WouldBlock);
         }
 
         let search = &mut self.blocks[position].search;
-        if result.is_none() {
-            self.reject_index(position);
+        if let Err(error) = &result {
+            self.reject_index(position, Some(error));
             self.maintenance.summaries.want_backlog();
         } else if cost > MAX_NARROW_COST && search.recent.len() == MAX_RECENT {
             search.spent += cost;
         }
-        Ok(result)
+        Ok(result.ok())
     }
 
     /// Whether a search of the block could do without loading it.
@@ -414,22 +416,29 @@ impl FileStore {
         }
 
         self.meter.spend(2 * COST_OF_SEEK)?;
-        let Some(index) = self.read_directory(block) else {
-            self.reject_index(position);
-            return Ok(None);
-        };
-        Ok(Some(self.keep_index(position, index)))
+        match self.read_directory(block) {
+            Ok(Some(index)) => return Ok(Some(self.keep_index(position, index))),
+            Ok(None) => self.reject_index(position, None),
+            Err(error) => self.reject_index(position, Some(&error)),
+        }
+        Ok(None)
     }
 
-    /// The index in a block's summary file, if it is valid and agrees with the block's file.
-    fn read_directory(&self, block: &Block) -> Option<BlockIndex> {
-        let path = self.paths.summary(block.index);
-        let (directory, pages) = summary_file::read_directory(&*self.disk, &path, block).ok()??;
-        let index = BlockIndex::decode(&directory, Pages::File(pages), block)?;
+    /// The index in a block's summary file. Returns `None` if the summary has no index or is
+    /// incomplete, and fails unless the index is valid and agrees with the block's file.
+    fn read_directory(&self, block: &Block) -> io::Result<Option<BlockIndex>> {
+        let found =
+            summary_file::read_directory(&*self.disk, &self.paths.summary(block.index), block)?;
+        let Some((directory, pages)) = found else { return Ok(None) };
         let path = self.paths.block(block.index);
-        file_ends_with(&*self.disk, &path, block.key.as_ref(), index.file_end)
-            .ok()?
-            .then_some(index)
+        match BlockIndex::decode(&directory, Pages::File(pages), block) {
+            Some(index)
+                if file_ends_with(&*self.disk, &path, block.key.as_ref(), index.file_end)? =>
+            {
+                Ok(Some(index))
+            }
+            _ => Err(summary_file::corrupt("it does not match the block")),
+        }
     }
 
     /// Makes `index` that of a block, if the store has room for it.
@@ -463,11 +472,16 @@ impl FileStore {
         }
     }
 
-    /// Stops using the index in a block's summary file, and plans a new summary.
-    fn reject_index(&mut self, position: usize) {
+    /// Stops using the index in a block's summary file, and plans a new summary. There is no `error`
+    /// for a summary that is incomplete, or of version 0.2.
+    fn reject_index(&mut self, position: usize, error: Option<&io::Error>) {
         let block = &mut self.blocks[position];
         block.search = BlockSearch { is_rejected: true, ..BlockSearch::default() };
-        self.maintenance.summaries.plan_again(block.index);
+        let number = block.index;
+        self.maintenance.summaries.plan_again(number);
+        if let Some(error) = error {
+            self.warn(format!("The index of message block {number}.blk will be rebuilt: {error}"));
+        }
     }
 
     /// The marks in the index of a block.

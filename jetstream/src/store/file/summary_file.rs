@@ -124,7 +124,7 @@ pub(super) fn read(
 }
 
 /// Reads the directory of the index, and returns its content with the offset of the pages. Returns
-/// `None` in the same cases as [`read`].
+/// `None` if the summary has no index or is incomplete, which is normal after a power loss.
 pub(super) fn read_directory(
     disk: &dyn Disk,
     path: &Path,
@@ -134,7 +134,13 @@ pub(super) fn read_directory(
     let directory = Layout::read(&*file)?.and_then(|layout| layout.directory);
     let Some(Range { start, end }) = directory else { return Ok(None) };
     let packed = read_sealed(&*file, start, end - start, block)?;
-    Ok(packed.and_then(|packed| decompress(&packed)).map(|content| (content, end)))
+    let content = packed.and_then(|packed| decompress(&packed));
+    Ok(Some((content.ok_or_else(|| corrupt("its directory is corrupt"))?, end)))
+}
+
+/// The error for an index that was read and is not valid.
+pub(super) fn corrupt(reason: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 /// Reads what [`seal`] has returned, for [`decompress`].

@@ -270,12 +270,13 @@ fn len_without_index(file: &[u8]) -> usize {
 #[test]
 fn a_search_has_missing_older_and_corrupt_indexes_written_again() {
     type Edit = fn(&mut Vec<u8>);
-    let edits: [(&str, Option<Edit>); 5] = [
-        ("missing, as after the Go server", None),
-        ("of version 0.2", Some(|file| file.truncate(len_without_index(file)))),
-        ("torn", Some(|file| file.truncate(file.len() - 1))),
-        ("corrupt in its directory", Some(|file| *file_byte(file, 20) ^= 1)),
-        ("corrupt in a page", Some(|file| *file_byte(file, 1_500) ^= 1)),
+    // The name of each case, and whether it is logged.
+    let edits: [(&str, bool, Option<Edit>); 5] = [
+        ("missing, as after the Go server", false, None),
+        ("of version 0.2", false, Some(|file| file.truncate(len_without_index(file)))),
+        ("torn", false, Some(|file| file.truncate(file.len() - 1))),
+        ("its directory is corrupt", true, Some(|file| *file_byte(file, 20) ^= 1)),
+        ("a page is corrupt", true, Some(|file| *file_byte(file, 1_500) ^= 1)),
     ];
     fn file_byte(file: &mut [u8], in_index: usize) -> &mut u8 {
         &mut file[len_without_index(file) + in_index]
@@ -284,7 +285,7 @@ fn a_search_has_missing_older_and_corrupt_indexes_written_again() {
     let mut origin = spread();
     let indexed = replay(&mut origin);
     assert!(indexed < 6 * (24 << 10), "{indexed} bytes");
-    for (name, edit) in edits {
+    for (name, is_logged, edit) in edits {
         let mut rig = origin.fork(1);
         for file in rig.files(SUMMARY_SUFFIX) {
             let mut content = rig.read_file(&file);
@@ -298,6 +299,13 @@ fn a_search_has_missing_older_and_corrupt_indexes_written_again() {
         }
         rig.open();
         assert!(replay(&mut rig) > indexed, "{name}");
+        let effects = [rig.effects(), std::mem::take(&mut rig.opened)].into_iter().flatten();
+        let warnings = Vec::from_iter(effects.filter_map(|effect| match effect {
+            StoreEffect::Warn { text } => Some(text),
+            _ => None,
+        }));
+        assert_eq!(!warnings.is_empty(), is_logged, "{name}: {warnings:?}");
+        assert!(warnings.iter().all(|text| text.ends_with(name)), "{warnings:?}");
 
         // The stream does not change, and still gets its indexes.
         rig.sum_up();

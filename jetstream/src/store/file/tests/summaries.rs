@@ -27,6 +27,9 @@ impl Rig {
                 copy.summaries_from = usize::MAX;
             }
             copy.open();
+            // A power loss may have left a summary of the right length with wrong bytes.
+            let is_of_index = |text: &str| text.starts_with("The index of message block");
+            copy.opened.retain(|it| !matches!(it, StoreEffect::Warn { text } if is_of_index(text)));
             let blocks = Vec::from_iter(copy.store().blocks.iter().map(|it| {
                 (
                     it.raw_len,
