@@ -542,7 +542,7 @@ impl FileStore {
         let position = self.position_of_cut(seq);
         let changing = Vec::from_iter(self.blocks.range(position..).map(|block| block.index));
         let before = (self.totals.messages, self.lost.sequences.len());
-        let truncated = self.subjects_above(position, seq);
+        let truncated = self.subjects_above(position, seq)?;
         self.discard_summaries(&changing)?;
         let timestamp = self.truncated_time(position, seq)?;
         let absent = self.position_of(seq).is_none();
@@ -597,45 +597,63 @@ impl FileStore {
     }
 
     /// The subjects of the messages above `seq`, which lie in the blocks from `position` on. Returns
-    /// `None` if the store indexes no subjects, or a block cannot be read.
-    fn subjects_above(&self, position: usize, seq: u64) -> Option<IndexedSubjects> {
+    /// `None` if the store indexes no subjects, or a block that is about to go cannot be read.
+    fn subjects_above(
+        &mut self,
+        position: usize,
+        seq: u64,
+    ) -> StoreResult<Option<IndexedSubjects>> {
         if self.subjects.is_empty() {
-            return None;
+            return Ok(None);
         }
         let mut subjects = IndexedSubjects::default();
         let mut add = |subject: &[u8], total| {
             subjects.push(IndexedSubject { subject, total, first_block: 0, last_block: 0 });
         };
-        for block in self.blocks.range(position..).filter(|block| block.live_from(seq + 1) > 0) {
+        for at in position..self.blocks.len() {
+            let block = &self.blocks[at];
+            if block.live_from(seq + 1) == 0 {
+                continue;
+            }
             if block.first.seq > seq
                 && let Some(listed) = self.listed_subjects(block)
             {
                 listed.iter().for_each(|it| add(it.subject, it.total));
-            } else if let Some(loaded) = block.loaded.as_ref().filter(|_| block.is_loaded()) {
-                let mut next = block.next_live(seq + 1);
-                while let Some(live) = next {
-                    add(loaded.subject_of(live)?, 1);
-                    next = block.next_live(live + 1);
-                }
-            } else {
-                // Loading the block would report damage to messages that are about to go as a loss.
-                let path = self.paths.block(block.index);
-                let content =
-                    read_block(&*self.disk, &path, block.key.as_ref(), &block.hash).ok()?;
-                let mut previous = seq;
-                each_record(&content.data, &block.hash, |raw, bytes| {
-                    if raw.kind == RecordKind::Message
-                        && raw.seq > previous
-                        && block.is_live(raw.seq)
-                        && let Some(subject) = bytes.get(raw.subject.clone())
-                    {
-                        previous = raw.seq;
-                        add(subject, 1);
-                    }
-                });
+                continue;
             }
+
+            if at == position || self.has_needed_tombstones(at) {
+                // The truncation needs this block anyway, to cut it or to copy its tombstones.
+                self.load_block(at)?;
+            }
+            let block = &mut self.blocks[at];
+            if let Some(loaded) = block.loaded.as_mut().filter(|loaded| loaded.start == 0) {
+                loaded.visit_from(seq + 1, |_, subject| {
+                    add(subject, 1);
+                    true
+                });
+                continue;
+            }
+
+            // Loading the block would report damage to messages that are about to go as a loss.
+            let path = self.paths.block(block.index);
+            let Ok(content) = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash)
+            else {
+                return Ok(None);
+            };
+            let mut previous = seq;
+            each_record(&content.data, &block.hash, |raw, bytes| {
+                if raw.kind == RecordKind::Message
+                    && raw.seq > previous
+                    && block.is_live(raw.seq)
+                    && let Some(subject) = bytes.get(raw.subject.clone())
+                {
+                    previous = raw.seq;
+                    add(subject, 1);
+                }
+            });
         }
-        Some(subjects)
+        Ok(Some(subjects))
     }
 
     /// Takes truncated messages out of the subject tree. No block above `last_block` has messages.

@@ -175,8 +175,7 @@ const OPERATIONS: &[Operation] = &[
     ("purge by a wildcard", 4, |it| it.purge("*.00117.*", 0, 4)),
     ("rollup", 3, |it| it.purge("s.00118.e", 1, 3)),
     ("maintenance and index file", 2, |it| it.rig.maintenance()),
-    // Each block at the cut is read for its subjects, and again for its tombstones or the rewrite.
-    ("truncation", 5, |it| {
+    ("truncation", 3, |it| {
         let (last, now) = (it.subjects * HISTORY - 300, it.rig.time());
         it.store().truncate(seq(last), now).unwrap();
     }),
