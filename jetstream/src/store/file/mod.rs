@@ -626,6 +626,10 @@ impl FileStore {
         if block.is_empty() || block.first.timestamp != 0 {
             return Ok(());
         }
+        if let Some(record) = self.read_cold(position, block.first.seq) {
+            self.blocks[position].first.timestamp = record.raw.timestamp;
+            return Ok(());
+        }
         self.load_block(position)?;
         if let Some(block) = self.blocks.get_mut(position)
             && let Some(timestamp) = block.timestamp(block.first.seq)

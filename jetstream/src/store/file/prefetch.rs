@@ -95,8 +95,9 @@ impl FileStore {
         Ok(())
     }
 
-    /// Whether [`FileStore::take_out`] can do with a read of the one record.
-    pub(super) fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
+    /// Whether [`FileStore::take_out`] can do with a read of the one record. After a block's first
+    /// message it also needs the time of the next message.
+    fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
         let block = &self.blocks[position];
         block.has_tail_from(seq) || (block.first.seq != seq && self.can_read_cold(position, seq))
     }

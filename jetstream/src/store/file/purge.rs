@@ -403,9 +403,10 @@ impl FileStore {
 
         let has_table = self.maintenance.summaries.has(block.index);
         let most = if has_table { MAX_READ_SINGLY } else { MAX_READ_WITHOUT_TABLE };
-        // Without the table, removing a block's first message or a compressed one loads the block.
-        if let Some(&first) = found.first()
-            && (found.len() > most || !self.removes_cold(position, first))
+        let Some(&first) = found.first() else { return Ok(found) };
+        // Without the table, removing a compressed message loads the block.
+        if found.len() > most
+            || !(block.has_tail_from(first) || self.can_read_cold(position, first))
         {
             self.load_outlines(position)?;
         }

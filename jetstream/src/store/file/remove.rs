@@ -208,7 +208,7 @@ impl FileStore {
 
     /// The bytes that the removal of a message would free; none if it is absent or damaged.
     pub(super) fn record_len(&mut self, seq: u64) -> StoreResult<u64> {
-        Ok(self.read_for_removal(seq)?.map_or(0, |(removed, ..)| removed.bytes))
+        Ok(self.read_for_removal(seq, Removal::Limit)?.map_or(0, |(removed, ..)| removed.bytes))
     }
 
     /// Removes a live message from all totals and indexes, and writes a tombstone if the removal
@@ -228,7 +228,9 @@ impl FileStore {
             self.bury_displaced()?;
         }
 
-        let Some((removed, timestamp, ttl)) = self.read_for_removal(seq)? else { return Ok(None) };
+        let Some((removed, timestamp, ttl)) = self.read_for_removal(seq, why)? else {
+            return Ok(None);
+        };
         let Some(position) = self.position_of(seq) else { return Ok(None) };
         let len = removed.bytes;
 
@@ -292,6 +294,7 @@ impl FileStore {
     fn read_for_removal(
         &mut self,
         seq: u64,
+        why: Removal,
     ) -> StoreResult<Option<(RemovedMessage, i64, MessageTtl)>> {
         let Some(position) = self.position_of(seq) else { return Ok(None) };
         if let Some(outline) = self.blocks[position].listed(seq) {
@@ -300,9 +303,9 @@ impl FileStore {
             return Ok(Some((removed, outline.timestamp, outline.ttl())));
         }
 
-        // Removing a block's first message needs the next message's timestamp, so the block must be
-        // loaded.
-        let cold = if self.blocks[position].first.seq == seq {
+        // A limit that removes a block's first message mostly goes on to remove the next ones, so
+        // the block is loaded.
+        let cold = if why != Removal::Request && self.blocks[position].first.seq == seq {
             None
         } else {
             self.read_cold(position, seq)

@@ -236,6 +236,24 @@ fn a_search_reads_at_most_the_tail_of_the_last_block() {
     }
 }
 
+#[test]
+fn a_purge_of_the_first_message_of_the_last_block_does_not_load_the_block() {
+    let mut rig = Rig::small(2 << 20, |_| {});
+    rig.cache_bytes = 1 << 20;
+    for number in 1..=1_500 {
+        store(&mut rig, &format!("s.{number}"), &[b'x'; 1_000]);
+    }
+    let second = rig.store().load(seq(2)).unwrap().unwrap().timestamp();
+    rig.reopen();
+
+    let read = rig.bytes_read_by(|rig| {
+        let request = PurgeRequest { filter: filter("s.1"), below: seq(0), keep: 0 };
+        assert_eq!(rig.store().purge_matching(&request), Ok(1));
+    });
+    assert!(read < 100_000, "{read} bytes");
+    assert_eq!(rig.state().first_time, second);
+}
+
 /// Ten blocks of 64 KiB, each with a page in its file. Every 700th message has the subject `wanted`.
 fn spread() -> Rig {
     let mut rig = Rig::small(64 << 10, |_| {});
