@@ -1,14 +1,15 @@
 //! Counting: states of subjects and filters, pending messages, the stream's detailed and binary
 //! state.
 
+use super::index_search::Prepared;
 use super::last_sequences::SubjectEntry;
-use super::lookup::{Candidate, LOADED_DISCOUNT};
+use super::lookup::{Candidate, LOADED_DISCOUNT, MAX_REQUESTED, visit_matches};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::{FileStore, SubjectInfo};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
-use crate::store::error::StoreResult;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
-use crate::store::read_budget::ReadMeter;
+use crate::store::read_budget::{COST_OF_VISIT, ReadMeter};
 use crate::store::{MAX_DELETED_LISTED, Pending};
 use crate::types::{LostStreamData, SimpleState, StreamSequence, StreamState};
 use sublist::stree::SubjectTree;
@@ -50,7 +51,16 @@ impl FileStore {
             return Ok(self.blocks.iter().map(|block| block.live_from(start)).sum());
         }
 
-        let mut candidates = self.candidates(filter)?;
+        // A consumer that is nearly caught up counts again after each purge and rollup.
+        let is_near_end = self.totals.last.seq.saturating_sub(start) < MAX_REQUESTED as u64;
+        let mut candidates = if is_near_end {
+            let Some(few) = self.few_candidates(filter)? else {
+                return self.count_matches(start, filter);
+            };
+            few
+        } else {
+            self.candidates(filter)?
+        };
         let total: u64 = candidates.iter().map(|one| one.total).sum();
         if start <= self.totals.first.seq || total == 0 {
             return Ok(total);
@@ -95,6 +105,39 @@ impl FileStore {
         count += here;
         for position in middle + 1..high {
             count += self.count_in_block(position, filter, &candidates, middle_block, 0)?;
+        }
+        Ok(count)
+    }
+
+    /// Does [`FileStore::count_from`] without the subject tree, for fewer messages than the filter
+    /// has subjects.
+    fn count_matches(&mut self, start: u64, filter: &SubjectFilter) -> StoreResult<u64> {
+        let mut count = 0;
+        for position in self.position_at_or_after(start)..self.blocks.len() {
+            let block = &self.blocks[position];
+            let messages = block.live_from(start);
+            if messages == 0 {
+                continue;
+            }
+
+            let prepared = if block.has_tail_from(start) {
+                Prepared::Loaded
+            } else {
+                self.prepare_search(position, filter, None)?
+            };
+            let block = &mut self.blocks[position];
+            match prepared {
+                Prepared::RuledOut => {}
+                Prepared::Listed => count += block.listed_from(start).count() as u64,
+                Prepared::Loaded => {
+                    self.meter.spend(messages * COST_OF_VISIT)?;
+                    let loaded = block.loaded.as_mut().ok_or(StoreError::NoMessageBlock)?;
+                    visit_matches(loaded, filter, start..u64::MAX, &self.meter, |_| {
+                        count += 1;
+                        true
+                    });
+                }
+            }
         }
         Ok(count)
     }

@@ -15,11 +15,10 @@ use super::FileStore;
 use super::block::Block;
 use super::block_index::{BlockIndex, EncodedIndex, Pages};
 use super::files::read_block;
-use super::lookup::LOADED_DISCOUNT;
+use super::lookup::{LOADED_DISCOUNT, visit_matches};
 use super::point_read::Marks;
 use super::record::{RawRecord, RecordKind};
 use super::scan::{ScanItem, scan_verified};
-use super::subject_index::SubjectHash;
 use super::summary::SubjectGroups;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -98,27 +97,18 @@ impl FileStore {
     ) -> StoreResult<Vec<u64>> {
         let is_indexed =
             self.blocks[position].loaded.as_ref().is_some_and(|it| it.deserves_index());
-        let subject = match filter {
-            SubjectFilter::Literal(subject) if is_indexed => {
-                self.pay_for_index(position).map(|()| Some(subject))?
-            }
-            _ => self.pay_for_tail(position, start).map(|()| None)?,
-        };
+        if is_indexed && matches!(filter, SubjectFilter::Literal(_)) {
+            self.pay_for_index(position)?;
+        } else {
+            self.pay_for_tail(position, start)?;
+        }
 
         let loaded = self.blocks[position].loaded.as_mut().ok_or(StoreError::NoMessageBlock)?;
         let mut found = Vec::new();
-        if let Some(subject) = subject {
-            let (hash, mut next) = (SubjectHash::of(subject), start);
-            while let Some(seq) = loaded.first_of(subject, hash, next) {
-                found.push(seq);
-                next = seq + 1;
-            }
-        } else {
-            loaded.visit_from(start, |seq, subject| {
-                found.extend(self.meter.matches(filter, subject).then_some(seq));
-                true
-            });
-        }
+        visit_matches(loaded, filter, start..u64::MAX, &self.meter, |seq| {
+            found.push(seq);
+            true
+        });
         if self.meter.is_exceeded() { Err(StoreError::WouldBlock) } else { Ok(found) }
     }
 

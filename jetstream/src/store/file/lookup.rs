@@ -1,5 +1,7 @@
 //! Loading messages and finding the next, previous and last ones.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::block::{Block, Loaded};
@@ -243,6 +245,30 @@ impl FileStore {
 
     /// The subjects that match with the blocks they may be in.
     pub(super) fn candidates(&self, filter: &SubjectFilter) -> StoreResult<Vec<Candidate>> {
+        self.first_candidates(filter, usize::MAX)
+    }
+
+    /// Like [`FileStore::candidates`], but `None` for a *wide* filter, which matches more than
+    /// [`MAX_REQUESTED`] subjects.
+    pub(super) fn few_candidates(
+        &self,
+        filter: &SubjectFilter,
+    ) -> StoreResult<Option<Vec<Candidate>>> {
+        let found = self.first_candidates(filter, MAX_REQUESTED + 1)?;
+        Ok((found.len() <= MAX_REQUESTED).then_some(found))
+    }
+
+    /// The candidates with which a search goes on after a block, or the rest of a block, without a
+    /// match. A consumer meets such a rest in most blocks, and must not list a wide filter each time.
+    fn candidates_after_miss(
+        &self,
+        filter: &SubjectFilter,
+        is_whole_block: bool,
+    ) -> StoreResult<Option<Vec<Candidate>>> {
+        if is_whole_block { self.candidates(filter).map(Some) } else { self.few_candidates(filter) }
+    }
+
+    fn first_candidates(&self, filter: &SubjectFilter, max: usize) -> StoreResult<Vec<Candidate>> {
         self.meter.walk(filter, &self.subjects)?;
         let mut found = Vec::new();
         filter.visit(&self.subjects, |subject, info| {
@@ -253,7 +279,7 @@ impl FileStore {
                 first_block: info.first_block,
                 last_block: info.last_block,
             });
-            true
+            found.len() < max
         });
         Ok(found)
     }
@@ -312,21 +338,14 @@ impl FileStore {
             }
 
             // Skip the blocks that can hold none of the matching subjects.
-            if let Some(candidates) = &candidates {
-                let index = block.index;
-                let next = candidates
-                    .iter()
-                    .filter(|candidate| candidate.last_block >= index)
-                    .map(|candidate| candidate.first_block.max(index))
-                    .min();
-                match next {
-                    None => return Ok(Stop::End),
-                    Some(next) if next > index => {
-                        position = self.blocks.partition_point(|block| block.index < next);
-                        continue;
-                    }
-                    Some(_) => {}
-                }
+            if let Some(candidates) = &candidates
+                && !candidates.iter().any(|one| one.may_be_in(block.index))
+            {
+                let firsts = candidates.iter().map(|one| one.first_block);
+                let next = firsts.filter(|first| *first > block.index).min();
+                let Some(next) = next else { return Ok(Stop::End) };
+                position = self.blocks.partition_point(|block| block.index < next);
+                continue;
             }
 
             if *allowance == 0 {
@@ -334,6 +353,7 @@ impl FileStore {
             }
             let (len, is_in_tail) = (block.raw_len, block.has_tail_from(start));
             let was_loaded = is_in_tail || block.is_loaded();
+            let is_whole_block = start <= block.first.seq;
             if !was_loaded && candidates.is_none() && !unindexed && self.is_costly_to_search(block)
             {
                 candidates = Some(self.candidates(filter)?);
@@ -369,7 +389,7 @@ impl FileStore {
             if position < self.blocks.len() {
                 self.meter.spend(cost)?;
                 if candidates.is_none() && !unindexed {
-                    candidates = Some(self.candidates(filter)?);
+                    candidates = self.candidates_after_miss(filter, is_whole_block)?;
                 }
             }
         }
@@ -440,7 +460,7 @@ impl FileStore {
             if candidates.is_none() && !unindexed && self.is_costly_to_search(block) {
                 candidates = Some(self.candidates(filter)?);
             }
-            let index = block.index;
+            let (index, is_whole_block) = (block.index, start >= block.last.seq);
             if candidates.as_ref().is_some_and(|all| !all.iter().any(|one| one.may_be_in(index))) {
                 continue;
             }
@@ -463,7 +483,7 @@ impl FileStore {
                 return Ok(Some((seq, position)));
             }
             if candidates.is_none() && !unindexed {
-                candidates = Some(self.candidates(filter)?);
+                candidates = self.candidates_after_miss(filter, is_whole_block)?;
             }
         }
         Ok(None)
@@ -732,6 +752,37 @@ fn last_of_candidates(block: &mut Block, candidates: &[Candidate], to: u64) -> O
         .filter(|one| one.may_be_in(index))
         .filter_map(|one| loaded.last_of(&one.subject, one.hash, to))
         .max()
+}
+
+/// Calls `visit` with each match among these sequences of the loaded records, until it returns
+/// `false`. One scan costs less than building the hash table, so only repeated searches build it.
+pub(super) fn visit_matches(
+    loaded: &mut Loaded,
+    filter: &SubjectFilter,
+    sequences: Range<u64>,
+    meter: &ReadMeter,
+    mut visit: impl FnMut(u64) -> bool,
+) {
+    if let SubjectFilter::Literal(subject) = filter
+        && loaded.deserves_index()
+    {
+        let (hash, mut next) = (SubjectHash::of(subject), sequences.start);
+        while let Some(seq) = loaded.first_of(subject, hash, next)
+            && seq < sequences.end
+            && visit(seq)
+        {
+            crate::util::cpu_yield::offer_in_round(seq);
+            next = seq + 1;
+        }
+        return;
+    }
+
+    let prefix = filter.literal_prefix();
+    loaded.visit_from(sequences.start, |seq, subject| {
+        crate::util::cpu_yield::offer_in_round(seq);
+        let is_match = || subject.starts_with(prefix) && meter.matches(filter, subject);
+        seq < sequences.end && (!is_match() || visit(seq))
+    });
 }
 
 /// The first match in a loaded block at or after `start`, one record after the other, unless the

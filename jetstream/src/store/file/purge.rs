@@ -9,12 +9,11 @@ use super::block::{Block, Loaded, Mark};
 use super::files::{disk_error, read_block, replace_block};
 use super::index_db::{IndexedSubject, IndexedSubjects};
 use super::index_search::Prepared;
-use super::lookup::{Candidate, MAX_REQUESTED, sublist_indexes};
+use super::lookup::{Candidate, MAX_REQUESTED, sublist_indexes, visit_matches};
 use super::reclaimer::{Reclaimer, URGENT_BYTES};
 use super::record::{MAX_SEQUENCE, NamedHash, RawRecord, RecordKind};
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
 use super::scan::{ScanItem, scan_verified};
-use super::subject_index::SubjectHash;
 use super::{FileStore, Totals};
 use crate::config::StoreCompression;
 use crate::disk::{DiskJob, OpenMode, remove_dir_if_exists, write_new};
@@ -338,8 +337,7 @@ impl FileStore {
         Matches { total: Some(total), subjects, blocks: first..=last }
     }
 
-    /// The first matches in a block below `below`, if that is not 0; at most `max`. In a loaded block
-    /// a single scan costs less than indexing it, so only repeated purges of subjects do that.
+    /// The first matches in a block below `below`, if that is not 0; at most `max`.
     fn matches_in_block(
         &mut self,
         position: usize,
@@ -364,34 +362,13 @@ impl FileStore {
             Prepared::Loaded => {}
         }
 
-        let prefix = filter.literal_prefix();
-        let from = self.blocks[position].first.seq;
-        let Some(loaded) = &mut self.blocks[position].loaded else { return Ok(found) };
-        if let SubjectFilter::Literal(subject) = filter
-            && loaded.deserves_index()
-        {
-            let hash = SubjectHash::of(subject);
-            let mut next = from;
-            while (found.len() as u64) < max
-                && let Some(seq) = loaded.first_of(subject, hash, next)
-                && (below == 0 || seq < below)
-            {
-                crate::util::cpu_yield::offer_in_round(seq);
-                found.push(seq);
-                next = seq + 1;
-            }
-        } else {
-            loaded.visit_from(from, |seq, subject| {
-                crate::util::cpu_yield::offer_in_round(seq);
-                if below > 0 && seq >= below {
-                    return false;
-                }
-                if subject.starts_with(prefix) && filter.matches(subject) {
-                    found.push(seq);
-                }
-                (found.len() as u64) < max
-            });
-        }
+        let block = &mut self.blocks[position];
+        let sequences = block.first.seq..if below == 0 { u64::MAX } else { below };
+        let Some(loaded) = &mut block.loaded else { return Ok(found) };
+        visit_matches(loaded, filter, sequences, &self.meter, |seq| {
+            found.push(seq);
+            (found.len() as u64) < max
+        });
         Ok(found)
     }
 

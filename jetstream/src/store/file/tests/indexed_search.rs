@@ -171,6 +171,47 @@ fn searches_agree_with_a_scan_while_the_last_block_outgrows_its_index() {
 }
 
 #[test]
+fn searches_by_a_wide_filter_agree_with_a_scan() {
+    let mut random = TestRandom(5);
+    let (mut rig, mut subjects) = mixed(&mut random, None);
+    // More subjects than a search lists, with a run of other messages that fills a block.
+    for number in 0..9_000 {
+        let is_other = number % 3 == 0 || (3_000..7_000).contains(&number);
+        let subject = if is_other { "other".to_owned() } else { format!("wide.{number}") };
+        subjects.insert(store(&mut rig, &subject, &[b'x'; 100]), subject);
+    }
+    rig.sum_up();
+
+    for round in 0..30 {
+        match round % 5 {
+            0 => rig.reopen(),
+            1 => rig.unload(),
+            2 => rig.store().load_block(7).unwrap(),
+            _ => _ = subjects.insert(store(&mut rig, "wide.new", b"x"), "wide.new".to_owned()),
+        }
+        let back = random.below([10, 2_000, 12_000][round % 3]);
+        let start = rig.shape().2 - back;
+        check_searches(&mut rig, &subjects, &filter("wide.*"), start);
+    }
+}
+
+#[test]
+fn a_consumer_does_not_list_the_subjects_of_a_wide_filter_at_the_end_of_each_block() {
+    let mut rig = Rig::new();
+    for number in 0..20_000 {
+        store(&mut rig, &format!("wide.{number}"), b"x");
+    }
+    let end = store(&mut rig, "other", b"x");
+    rig.roll();
+    store(&mut rig, "wide.last", b"x");
+
+    let next = || rig.store().load_next(&filter("wide.*"), seq(end)).unwrap();
+    let (steps, found) = crate::util::work_counter::of(next);
+    assert_eq!(found.sequence(), seq(end + 1));
+    assert!(steps < 10_000, "{steps} steps");
+}
+
+#[test]
 fn a_search_reads_at_most_the_tail_of_the_last_block() {
     const BLOCK_BYTES: u64 = 2 << 20;
     fn publish(rig: &mut Rig, messages: u64) {
