@@ -147,6 +147,9 @@ impl FileStore {
     }
 
     /// Indexes a block from its file without loading the block, and gives the block its marks.
+    ///
+    /// After a crash, recovery has just scanned this file, so the page cache has it. Recovery does
+    /// not keep the bytes, because it learns only at its end whether the stream exceeds its cache.
     fn index_file(&mut self, position: usize) -> Option<BlockIndex> {
         let block = self.blocks.get(position).filter(|block| block.pending() == 0)?;
         let path = self.paths.block(block.index);

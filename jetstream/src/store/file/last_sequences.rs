@@ -3,6 +3,8 @@
 //! A search for each subject would load the same blocks again and again, once they exceed the
 //! cache. So all subjects share one backward pass, which reads a block, its table or the pages of
 //! its index at most once.
+//!
+//! This module keeps no data of its own. It only decides in which order the blocks are asked.
 
 use std::collections::{BTreeMap, HashMap};
 

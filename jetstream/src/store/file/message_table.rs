@@ -1,7 +1,9 @@
 //! The table in a block's summary: what the store's accounting needs of each message.
 //!
 //! Removing a message, setting its timers and finding the position of its source all take only its
-//! [`Outline`], so none of them needs to read a block that has a table.
+//! [`Outline`], so none of them needs to read a block that has a table. The block's index
+//! (`block_index`) cannot serve: it leads from a subject to sequences, and has no sizes, times or
+//! headers. The table leads from a sequence to those facts.
 //!
 //! The head of the summary has the sequences and the subjects. The table has four columns with a
 //! value for each message, so that equal values compress well:

@@ -4,6 +4,10 @@
 //! different place in memory. A block's sketches are contiguous instead. A sketch has one hash byte
 //! for each of the first four tokens, or 0 if the token is absent. The search reads only the
 //! records whose sketch may match.
+//!
+//! Sketches exist only in a loaded block. The sorted index (`block_index`) cannot replace them: it
+//! narrows a wildcard only by its literal prefix, and a block keeps the matches of only eight
+//! filters. Any number of consumers share the sketches, which also follow each append.
 
 use smallvec::SmallVec;
 

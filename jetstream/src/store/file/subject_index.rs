@@ -4,6 +4,10 @@
 //! block links to the next one of the same subject, so that finding a subject's next message takes
 //! one step. Removed slots stay linked and are skipped. Subjects are not copied: they are read from
 //! the block's bytes, which do not change while the block is loaded.
+//!
+//! The sorted index (`block_index`) cannot replace this table, because it is immutable and a lookup
+//! decodes a page. This table follows each append, and serves the last block and the blocks of a
+//! stream that stays loaded, where a busy bucket looks up another subject for each request.
 
 use hashbrown::HashTable;
 

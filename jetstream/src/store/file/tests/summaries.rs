@@ -552,7 +552,9 @@ fn puts_do_not_read_the_blocks_between_the_versions_of_their_keys() {
             rig.bytes_read_by(|rig| rig.put_many(key, 2))
         });
         assert!(first < 100_000 || !has_summaries, "{first} bytes");
-        // Each of the two displaced values is the first message of its block, which is read twice.
+        // Each displaced value is the first message of its block. The search verifies the record,
+        // as for a get, and the removal then loads the block. That adds 16 KiB to a load of 4 MiB
+        // in a real bucket, but doubles it with these small blocks.
         assert!(second < 56_000, "{second} bytes");
         assert_eq!(rig.shape(), (802, 3, 806));
     }
