@@ -16,6 +16,7 @@ use crate::headers;
 use crate::shard::assets::update::StreamUpdate;
 use crate::shard::backup::snapshot;
 use crate::shard::commit::pending_replies::SyncTarget;
+use crate::shard::entry::slow_read::arm_after_reads;
 use crate::shard::entry::store_jobs::Cost;
 use crate::shard::{ShardContext, StreamEntry};
 use crate::store::error::StoreResult;
@@ -154,6 +155,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         let no_headers = get.no_headers;
         let find = |store: &mut dyn Store| quickly(store, &mut { ALLOWANCE }, |it| get.find(it));
         if let Some(found) = entry.stream.store().with(find) {
+            arm_after_reads(entry, cx);
             return get_response(entry, request, found, no_headers);
         }
         let short = move |store: &mut dyn Store| (briefly(store, |it| get.find(it)), get);

@@ -4,6 +4,7 @@
 
 use super::notifications::Removal;
 use super::retention::Release;
+use super::slow_read::arm_after_reads;
 use crate::admission::Cause;
 use crate::config::RetentionPolicy;
 use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
@@ -417,6 +418,7 @@ impl StreamEntry {
         if waits == Some(true) {
             self.queue.park(Runnable::Consumer(id));
         }
+        arm_after_reads(self, cx);
     }
 
     /// Runs a consumer's due timers.

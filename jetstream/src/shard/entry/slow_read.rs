@@ -18,6 +18,7 @@ use crate::shard::scheduler::run_queue::Runnable;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::timers::Asset;
 use crate::shard::{ConsumerId, Incoming, Outgoing, ShardContext, StreamEntry};
+use crate::store::file::DEFAULT_CACHE_EXPIRE;
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{Access, Store};
 use crate::stream::{DirectGet, Reading};
@@ -35,6 +36,14 @@ const MAX_HELD_REQUEST_BYTES: usize = 4 << 10;
 /// How often the gets that wait for their receivers are tried again, and how many of them.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_RETRIED: usize = 256;
+
+/// Arms the timer that frees what quick reads have cached. In a stream that is only read, no write
+/// and no job arms it. Reads do not tell a store the time, so its own deadline may be long past.
+pub(crate) fn arm_after_reads(entry: &StreamEntry, cx: &mut ShardContext<'_>) {
+    let idle_at = cx.now.saturating_add(DEFAULT_CACHE_EXPIRE);
+    let deadline = entry.stream.next_deadline().map(|deadline| deadline.max(idle_at));
+    cx.schedule.arm(Asset::Stream(entry.id), deadline);
+}
 
 impl StreamEntry {
     /// Sends what follows from a direct get's `reading`. Returns its cost in bytes.
@@ -210,6 +219,7 @@ impl StreamEntry {
             }
         }
 
+        arm_after_reads(self, cx);
         if get.has_listed() {
             return self.spawn_get(get, Cost::Waits, borrower, cx);
         }
