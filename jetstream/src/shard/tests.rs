@@ -13,6 +13,7 @@ pub(crate) mod large_states;
 pub(crate) mod management;
 mod memory_budget;
 pub(crate) mod mirrors;
+mod operation_costs;
 pub(crate) mod origins;
 pub(crate) mod publish;
 pub(crate) mod queries;

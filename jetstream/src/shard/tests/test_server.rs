@@ -353,11 +353,21 @@ impl TestServer {
 
     /// Puts empty messages into a stream's store, which is much quicker than publishing them.
     pub(crate) fn store_directly(&mut self, stream: &str, subjects: impl Iterator<Item = String>) {
+        self.store_with_payload(stream, subjects, b"");
+    }
+
+    /// Does [`TestServer::store_directly`] with messages that have this payload.
+    pub(crate) fn store_with_payload(
+        &mut self,
+        stream: &str,
+        subjects: impl Iterator<Item = String>,
+        payload: &[u8],
+    ) {
         let id = self.engine.hosted("$G", stream).expect("a stream");
         let stream = &mut self.engine.streams.get_mut(id).expect("a stream").stream;
         for subject in subjects {
-            let message =
-                crate::store::NewMessage { subject: subject.as_bytes(), ..Default::default() };
+            let subject = subject.as_bytes();
+            let message = crate::store::NewMessage { subject, payload, ..Default::default() };
             stream.store().with(|store| store.store_message(message, self.now)).expect("room");
         }
         notice_changes(stream, self.now);

@@ -1,0 +1,605 @@
+//! The cost of an operation follows the size of its result, not the size of the stream.
+//!
+//! Every operation of the API runs on two streams that exceed the cache, one ten times as large as
+//! the other, after the caches have expired. The costs are the bytes read from the disk and the steps
+//! of [`work_counter`], so no clock is involved. `--nocapture` prints both.
+//!
+//! Two loops in memory count no steps: a search asks the Bloom filter of each block between two
+//! matches, and a wildcard before the last literal token visits subjects that do not match. A restore
+//! is left out, because it creates its stream. `store/file/tests/read_costs.rs` has the operations
+//! of replicas, and streams that are encrypted, compressed or restarted.
+
+use super::test_server::TestServer;
+use super::*;
+use crate::memory_budget::{MemoryBudget, Purpose};
+use crate::util::work_counter;
+use serde_json::json;
+
+/// The subjects of the smaller stream.
+const SUBJECTS: u64 = 1_200;
+/// The messages of each subject, which are spread evenly over the stream.
+const VERSIONS: u64 = 4;
+const PAYLOAD_BYTES: usize = 300;
+/// So many messages are stored in each millisecond.
+const PER_MILLISECOND: u64 = 100;
+/// The larger stream may read this much more: the blocks at the same places differ, and the Bloom
+/// filters pass some blocks in error.
+const SLACK_BYTES: u64 = 48 << 10;
+const SLACK_STEPS: u64 = 6_000;
+
+/// What the cost of an operation may follow.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Follows {
+    /// The result, which has the same size in both streams.
+    Result,
+    /// The subjects that match, which are in memory. The bytes read must not grow.
+    Subjects,
+    /// The number of messages. The operation may read the summaries of all blocks, but no payloads.
+    Messages,
+    /// The bytes of the stream, which the operation reads about once.
+    Bytes,
+}
+
+type Operation = (&'static str, Follows, fn(&mut Large));
+
+/// A server with the stream `S`, whose message `n + 1` has the subject `s.{n % subjects}.e`.
+struct Large {
+    server: TestServer,
+    subjects: u64,
+    began: Timestamp,
+    memory: MemoryBudget,
+}
+
+fn subject(number: u64) -> String {
+    format!("s.{number}.e")
+}
+
+impl Large {
+    /// Creates the stream with these `fields`, then the `consumers`, and then the messages.
+    fn new(subjects: u64, fields: &Value, consumers: &[Value]) -> Large {
+        let memory = MemoryBudget::new(4 << 20);
+        let settings = Settings { memory_budget: memory.clone(), ..settings() };
+        let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
+        // A stream keeps the block size of its first limit, here 32,000 bytes, until a restart.
+        let mut config = fields.clone();
+        config["name"] = "S".into();
+        config["subjects"] = json!(["s.>", "other.>"]);
+        config["max_bytes"] = 100_000.into();
+        server.stream(config);
+        server.change("S", &json!({"max_bytes": -1}));
+        for config in consumers {
+            server.consumer("S", config.clone());
+        }
+
+        let began = server.now;
+        for first in (0..subjects * VERSIONS).step_by(PER_MILLISECOND as usize) {
+            let names = (first..first + PER_MILLISECOND).map(|n| subject(n % subjects));
+            server.store_with_payload("S", names, &[b'x'; PAYLOAD_BYTES]);
+            server.now = server.now.saturating_add(Duration::from_millis(1));
+        }
+        // The acknowledgement shows that all messages are durable.
+        server.publish("other.last", "x");
+        server.seconds(130);
+        Large { server, subjects, began, memory }
+    }
+
+    /// The sequence of a subject's message. The oldest message is version 0.
+    fn version(&self, number: u64, version: u64) -> u64 {
+        version * self.subjects + number + 1
+    }
+
+    fn versions(&self, number: u64) -> Vec<u64> {
+        Vec::from_iter((0..VERSIONS).map(|version| self.version(number, version)))
+    }
+
+    /// The time at which a message was stored.
+    fn time_of(&self, sequence: u64) -> Timestamp {
+        self.began.saturating_add(Duration::from_millis((sequence - 1) / PER_MILLISECOND))
+    }
+
+    /// The time of the first message of the third version.
+    fn middle_time(&self) -> String {
+        self.time_of(self.version(0, 2)).to_string()
+    }
+
+    fn state(&mut self, field: &str) -> u64 {
+        self.server.state("S")[field].as_u64().expect("a number")
+    }
+
+    fn get(&mut self, request: Value, expected: u64) {
+        assert_eq!(self.server.api("STREAM.MSG.GET.S", request)["message"]["seq"], expected);
+    }
+
+    fn direct(&mut self, request: Value, expected: &[u64]) {
+        let replies = self.server.responses("$JS.API.DIRECT.GET.S", &request.to_string());
+        let sequences = replies.iter().filter_map(|it| it.field("Nats-Sequence").parse().ok());
+        assert_eq!(sequences.collect::<Vec<u64>>(), expected);
+    }
+
+    /// Creates the consumer `c`, and returns its pending count.
+    fn create(&mut self, mut config: Value) -> u64 {
+        config["durable_name"] = "c".into();
+        config["ack_policy"] = "explicit".into();
+        let created = self.server.create_consumer("S", config);
+        created["num_pending"].as_u64().unwrap_or_else(|| panic!("{created}"))
+    }
+
+    /// Pulls and acknowledges messages, and returns their sequences.
+    fn pull(&mut self, consumer: &str, count: usize) -> Vec<u64> {
+        let mut messages =
+            self.server.pull("S", consumer, json!({"batch": count, "no_wait": true}));
+        messages.retain(|message| !message.reply.is_empty());
+        messages.iter().for_each(|message| self.server.ack(message));
+        Vec::from_iter(messages.iter().map(|message| message.stream_sequence()))
+    }
+
+    /// Creates a consumer that has exactly the `expected` messages, reads them, and deletes it.
+    fn consume(&mut self, config: Value, expected: &[u64]) {
+        assert_eq!(self.create(config), expected.len() as u64);
+        assert_eq!(self.pull("c", expected.len() + 1), expected);
+        self.server.delete_consumer("S", "c");
+    }
+
+    /// Creates a consumer, reads only its first message, and deletes it.
+    fn consume_first(&mut self, config: Value, expected: u64) {
+        assert!(self.create(config) > 0);
+        assert_eq!(self.pull("c", 1), [expected]);
+        self.server.delete_consumer("S", "c");
+    }
+
+    fn publish(&mut self, subject: &str, fields: &[(&str, &str)]) {
+        let ack = self.server.publish_with(subject, fields, "x");
+        assert!(ack["error"].is_null(), "{ack}");
+    }
+
+    fn purge(&mut self, request: Value, expected: u64) {
+        assert_eq!(self.server.purge("S", request), expected);
+    }
+
+    /// Creates the stream `C`, which must copy the `expected` number of messages, and deletes it.
+    fn copy(&mut self, mut config: Value, expected: u64) {
+        config["name"] = "C".into();
+        self.server.stream(config);
+        self.server.seconds(1);
+        assert_eq!(self.server.messages("C"), expected);
+        assert_eq!(self.server.api("STREAM.DELETE.C", "")["success"], true);
+    }
+
+    /// Lowers a limit, which must remove at least 100 messages, and lifts the limit again.
+    fn lower(&mut self, limit: &str, value: i64, unlimited: i64) {
+        let before = self.state("messages");
+        self.server.change("S", &json!({limit: value}));
+        self.server.millis(1);
+        self.server.change("S", &json!({limit: unlimited}));
+        assert!((100..=200).contains(&(before - self.state("messages"))));
+    }
+
+    fn restart(&mut self, how: fn(&mut TestServer)) {
+        let before = self.server.state("S");
+        how(&mut self.server);
+        assert_eq!(self.server.state("S"), before);
+    }
+}
+
+/// Each operation has subjects of its own.
+const READS: &[Operation] = &[
+    ("stream info", Follows::Result, |it| assert_eq!(it.state("num_subjects"), it.subjects + 1)),
+    ("stream list", Follows::Result, |it| assert_eq!(it.server.api("STREAM.LIST", "")["total"], 1)),
+    ("account info", Follows::Result, |it| assert_eq!(it.server.api("INFO", "")["streams"], 1)),
+    ("stream info, some subjects", Follows::Result, |it| {
+        let info = it.server.api("STREAM.INFO.S", json!({"subjects_filter": "s.100.*"}));
+        assert_eq!(info["state"]["subjects"], json!({"s.100.e": 4}));
+    }),
+    ("stream info, all subjects", Follows::Subjects, |it| {
+        let info = it.server.api("STREAM.INFO.S", json!({"subjects_filter": "s.>"}));
+        assert_eq!(info["total"], it.subjects);
+    }),
+    ("get by sequence", Follows::Result, |it| {
+        it.get(json!({"seq": it.version(101, 2)}), it.version(101, 2));
+    }),
+    ("get by time", Follows::Result, |it| {
+        it.get(json!({"start_time": it.middle_time()}), it.version(0, 2));
+    }),
+    ("get last", Follows::Result, |it| {
+        it.get(json!({"last_by_subj": "s.102.e"}), it.version(102, 3));
+    }),
+    ("get last, wildcard", Follows::Result, |it| {
+        it.get(json!({"last_by_subj": "*.103.*"}), it.version(103, 3));
+    }),
+    ("get last, wide wildcard", Follows::Result, |it| {
+        it.get(json!({"last_by_subj": "s.>"}), it.subjects * VERSIONS);
+    }),
+    ("get last, no such subject", Follows::Result, |it| {
+        it.direct(json!({"last_by_subj": "s.none.*"}), &[]);
+    }),
+    ("get next", Follows::Result, |it| {
+        it.get(json!({"next_by_subj": "s.104.e", "seq": it.version(105, 1)}), it.version(104, 2));
+    }),
+    ("get next, wide wildcard", Follows::Result, |it| {
+        it.get(json!({"next_by_subj": "s.*.e", "seq": it.version(105, 1)}), it.version(105, 1));
+    }),
+    ("get next after a time", Follows::Result, |it| {
+        let request = json!({"next_by_subj": "s.106.*", "start_time": it.middle_time()});
+        it.get(request, it.version(106, 2));
+    }),
+    ("direct get of a key", Follows::Result, |it| {
+        let reply = it.server.request("$JS.API.DIRECT.GET.S.s.107.e", "");
+        assert_eq!(reply.field("Nats-Sequence"), it.version(107, 3).to_string());
+    }),
+    ("direct batch", Follows::Result, |it| {
+        let first = it.version(108, 1);
+        it.direct(json!({"seq": first, "batch": 3}), &[first, first + 1, first + 2]);
+    }),
+    ("direct batch of a subject", Follows::Result, |it| {
+        let request = json!({"next_by_subj": "s.109.e", "seq": it.version(0, 1), "batch": 9});
+        it.direct(request, &it.versions(109)[1..]);
+    }),
+    ("multi_last", Follows::Result, |it| {
+        let expected = [it.version(110, 3), it.version(610, 3)];
+        it.direct(json!({"multi_last": ["s.110.e", "s.610.*"]}), &expected);
+    }),
+    ("multi_last up to a sequence", Follows::Result, |it| {
+        let request = json!({"multi_last": ["s.111.e", "s.611.*"], "up_to_seq": it.version(0, 2)});
+        it.direct(request, &[it.version(111, 1), it.version(611, 1)]);
+    }),
+    ("multi_last up to a time", Follows::Result, |it| {
+        let request = json!({"multi_last": ["s.112.e"], "up_to_time": it.middle_time()});
+        it.direct(request, &[it.version(112, 1)]);
+    }),
+    ("multi_last, too many", Follows::Result, |it| it.direct(json!({"multi_last": ["s.>"]}), &[])),
+    ("consumer: all", Follows::Result, |it| it.consume_first(json!({}), 1)),
+    ("consumer: all of a key (history)", Follows::Result, |it| {
+        it.consume(json!({"filter_subject": "s.113.e"}), &it.versions(113));
+    }),
+    ("consumer: all of a wildcard", Follows::Result, |it| {
+        it.consume(json!({"filter_subject": "*.114.*"}), &it.versions(114));
+    }),
+    ("consumer: all of two filters", Follows::Result, |it| {
+        let both = (0..VERSIONS).flat_map(|n| [it.version(115, n), it.version(615, n)]);
+        let expected = Vec::from_iter(both);
+        it.consume(json!({"filter_subjects": ["s.115.e", "s.615.*"]}), &expected);
+    }),
+    ("consumer: all of nothing", Follows::Result, |it| {
+        it.consume(json!({"filter_subject": "s.none.>"}), &[]);
+    }),
+    ("consumer: all of a wide wildcard", Follows::Subjects, |it| {
+        it.consume_first(json!({"filter_subject": "s.>"}), 1);
+    }),
+    ("consumer: new (watch of updates)", Follows::Result, |it| {
+        it.consume(json!({"deliver_policy": "new", "filter_subject": "s.>"}), &[]);
+    }),
+    ("consumer: last", Follows::Result, |it| {
+        it.consume(json!({"deliver_policy": "last"}), &[it.subjects * VERSIONS + 1]);
+    }),
+    ("consumer: last of a wildcard", Follows::Result, |it| {
+        let config = json!({"deliver_policy": "last", "filter_subject": "s.116.*"});
+        it.consume(config, &[it.version(116, 3)]);
+    }),
+    ("consumer: last of a wide wildcard", Follows::Subjects, |it| {
+        let config = json!({"deliver_policy": "last", "filter_subject": "s.>"});
+        it.consume(config, &[it.subjects * VERSIONS]);
+    }),
+    ("consumer: last per subject (watch)", Follows::Result, |it| {
+        let config = json!({"deliver_policy": "last_per_subject", "filter_subject": "s.117.*"});
+        it.consume(config, &[it.version(117, 3)]);
+    }),
+    ("consumer: last per subject (keys)", Follows::Subjects, |it| {
+        let config = json!({
+            "deliver_policy": "last_per_subject", "filter_subject": "s.>", "headers_only": true,
+        });
+        it.consume_first(config, it.version(0, 3));
+    }),
+    ("consumer: from a sequence", Follows::Result, |it| {
+        let first = it.version(118, 2);
+        it.consume_first(from_sequence(first, ""), first);
+    }),
+    ("consumer: a subject from a sequence", Follows::Result, |it| {
+        it.consume(from_sequence(it.version(0, 2), "s.119.*"), &it.versions(119)[2..]);
+    }),
+    ("consumer: wide wildcard near the end", Follows::Result, |it| {
+        let last = it.subjects * VERSIONS;
+        it.consume(from_sequence(last - 1, "s.>"), &[last - 1, last]);
+    }),
+    // The pending count is half of the stream, for which the indexes of those blocks are read.
+    ("consumer: wide wildcard from the middle", Follows::Messages, |it| {
+        it.consume_first(from_sequence(it.version(0, 2), "s.>"), it.version(0, 2));
+    }),
+    ("consumer: from a time", Follows::Result, |it| {
+        it.consume_first(from_time(it.middle_time(), ""), it.version(0, 2));
+    }),
+    ("consumer: a subject from a time", Follows::Result, |it| {
+        it.consume(from_time(it.middle_time(), "s.120.e"), &it.versions(120)[2..]);
+    }),
+    ("consumer: info, update, reset, pause", Follows::Result, |it| {
+        assert_eq!(it.create(json!({"filter_subject": "s.121.e"})), 4);
+        assert_eq!(it.pull("c", 2), it.versions(121)[..2]);
+        assert_eq!(it.server.consumer_info("S", "c")["num_pending"], 2);
+        assert_eq!(it.create(json!({"filter_subject": "s.122.*"})), 3);
+        let reset = it.server.api("CONSUMER.RESET.S.c", json!({"seq": it.version(0, 3)}));
+        assert_eq!(reset["num_pending"], 1, "{reset}");
+        let until = json!({"pause_until": "2100-01-01T00:00:00Z"});
+        assert_eq!(it.server.api("CONSUMER.PAUSE.S.c", until)["paused"], true);
+        assert_eq!(it.server.api("CONSUMER.LIST.S", "")["total"], 1);
+        it.server.delete_consumer("S", "c");
+    }),
+    ("consumer: redelivery", Follows::Result, |it| {
+        it.create(from_sequence(it.version(0, 1), "s.123.e"));
+        let message = it.server.pull_one("S", "c");
+        it.server.reply(&message, "-NAK");
+        assert_eq!(it.pull("c", 1), [it.version(123, 1)]);
+        it.server.delete_consumer("S", "c");
+    }),
+    ("mirror of a subject", Follows::Result, |it| {
+        it.copy(json!({"mirror": {"name": "S", "filter_subject": "s.124.*"}}), 4);
+    }),
+    ("source from a sequence", Follows::Result, |it| {
+        let first = it.subjects * VERSIONS;
+        it.copy(json!({"sources": [{"name": "S", "opt_start_seq": first}]}), 2);
+    }),
+    ("source of a subject from a time", Follows::Result, |it| {
+        let time = it.middle_time();
+        let source = json!({"name": "S", "filter_subject": "s.125.e", "opt_start_time": time});
+        it.copy(json!({"sources": [source]}), 2);
+    }),
+    ("snapshot", Follows::Bytes, |it| {
+        let inbox = it.server.subscribe("backup");
+        let started = it.server.api("STREAM.SNAPSHOT.S", json!({"deliver_subject": "backup"}));
+        assert_eq!(started["state"]["messages"], it.subjects * VERSIONS + 1);
+        loop {
+            let chunk = it.server.next(inbox);
+            if chunk.body.is_empty() {
+                break;
+            }
+            // The last chunk is not acknowledged.
+            if !chunk.reply.is_empty() {
+                it.server.ack(&chunk);
+            }
+        }
+    }),
+];
+
+fn from_sequence(first: u64, filter: &str) -> Value {
+    json!({"deliver_policy": "by_start_sequence", "opt_start_seq": first, "filter_subject": filter})
+}
+
+fn from_time(time: String, filter: &str) -> Value {
+    json!({"deliver_policy": "by_start_time", "opt_start_time": time, "filter_subject": filter})
+}
+
+/// Each operation has subjects of its own. Those that remove the oldest messages come late.
+const CHANGES: &[Operation] = &[
+    ("publish with an id", Follows::Result, |it| it.publish("other.a", &[("Nats-Msg-Id", "1")])),
+    ("put at the limit of a key", Follows::Result, |it| it.publish("s.130.e", &[])),
+    ("put with the expected revision", Follows::Result, |it| {
+        let revision = it.version(131, 3).to_string();
+        it.publish("s.131.e", &[("Nats-Expected-Last-Subject-Sequence", &revision)]);
+    }),
+    ("put with the revision of a wildcard", Follows::Result, |it| {
+        let revision = it.version(132, 3).to_string();
+        let fields = [
+            ("Nats-Expected-Last-Subject-Sequence", &revision[..]),
+            ("Nats-Expected-Last-Subject-Sequence-Subject", "s.132.*"),
+        ];
+        it.publish("s.132.f", &fields);
+    }),
+    ("atomic batch", Follows::Result, |it| {
+        let fields =
+            [("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "1")];
+        it.publish("s.133.e", &fields);
+    }),
+    ("rollup (purge of a key)", Follows::Result, |it| {
+        let before = it.state("messages");
+        it.publish("s.134.e", &[("Nats-Rollup", "sub")]);
+        assert_eq!(it.state("messages"), before - 3);
+    }),
+    ("rollup beside a wide consumer", Follows::Result, |it| {
+        let last = it.state("last_seq");
+        assert_eq!(it.create(from_sequence(last, "s.>")), 1);
+        it.publish("s.135.e", &[("Nats-Rollup", "sub")]);
+        assert_eq!(it.server.consumer_info("S", "c")["num_pending"], 2);
+        it.server.delete_consumer("S", "c");
+    }),
+    ("delete a message", Follows::Result, |it| it.server.delete_message("S", it.version(136, 3))),
+    ("get last after a delete", Follows::Result, |it| {
+        it.get(json!({"last_by_subj": "s.136.e"}), it.version(136, 2));
+    }),
+    ("erase a message", Follows::Result, |it| {
+        let request = json!({"seq": it.version(137, 2)});
+        assert_eq!(it.server.api("STREAM.MSG.DELETE.S", request)["success"], true);
+    }),
+    ("stream info, deleted messages", Follows::Result, |it| {
+        let info = it.server.api("STREAM.INFO.S", json!({"deleted_details": true}));
+        let deleted = info["state"]["deleted"].as_array().expect("a list");
+        assert!(deleted.contains(&it.version(137, 2).into()));
+    }),
+    ("purge a subject (object delete)", Follows::Result, |it| {
+        it.purge(json!({"filter": "s.138.e"}), 4);
+    }),
+    ("purge a wildcard", Follows::Result, |it| it.purge(json!({"filter": "*.139.*"}), 4)),
+    ("purge a subject, keep one", Follows::Result, |it| {
+        it.purge(json!({"filter": "s.140.e", "keep": 1}), 3);
+    }),
+    ("purge a subject below a sequence", Follows::Result, |it| {
+        it.purge(json!({"filter": "s.141.*", "seq": it.version(0, 2)}), 2);
+    }),
+    ("purge nothing", Follows::Result, |it| it.purge(json!({"filter": "s.none.>"}), 0)),
+    ("purge a wide wildcard below a sequence", Follows::Subjects, |it| {
+        it.purge(json!({"filter": "s.>", "seq": 11}), 10);
+    }),
+    ("update the description", Follows::Result, |it| {
+        it.server.change("S", &json!({"description": "large"}));
+    }),
+    ("allow TTLs and schedules", Follows::Result, |it| {
+        it.server.change("S", &json!({"allow_msg_ttl": true, "allow_msg_schedules": true}));
+    }),
+    ("a TTL ends", Follows::Result, |it| {
+        let before = it.state("messages");
+        it.publish("other.b", &[("Nats-TTL", "1s")]);
+        it.server.seconds(2);
+        assert_eq!(it.state("messages"), before);
+    }),
+    ("raise the limit per subject", Follows::Result, |it| {
+        it.server.change("S", &json!({"max_msgs_per_subject": 5}));
+    }),
+    ("purge below a sequence", Follows::Result, |it| {
+        assert!(it.server.purge("S", json!({"seq": 121})) > 100);
+    }),
+    ("purge, keep most", Follows::Result, |it| {
+        let keep = it.state("messages") - 120;
+        it.purge(json!({"keep": keep}), 120);
+    }),
+    ("lower max_msgs", Follows::Result, |it| {
+        let max = it.state("messages") - 120;
+        it.lower("max_msgs", max as i64, -1);
+    }),
+    ("lower max_bytes", Follows::Result, |it| {
+        let max = it.state("bytes") - 40_000;
+        it.lower("max_bytes", max as i64, -1);
+    }),
+    ("lower max_age", Follows::Result, |it| {
+        let last_expired = it.state("first_seq") + 100;
+        let age = it.server.now.nanos() - it.time_of(last_expired).nanos();
+        it.lower("max_age", age, 0);
+    }),
+    ("publish at max_msgs", Follows::Result, |it| {
+        let held = it.state("messages");
+        it.server.change("S", &json!({"max_msgs": held}));
+        it.publish("other.c", &[]);
+        assert_eq!(it.state("messages"), held);
+        it.server.change("S", &json!({"max_msgs": -1}));
+    }),
+    ("restart", Follows::Messages, |it| it.restart(TestServer::restart)),
+    ("restart after a crash", Follows::Messages, |it| {
+        // Summaries are not synced. A real system has written them back by now.
+        it.server.disk().sync_all();
+        it.publish("other.d", &[]);
+        it.restart(TestServer::crash);
+    }),
+    // The result is about half of the stream.
+    ("lower the limit per subject", Follows::Messages, |it| {
+        let before = it.state("messages");
+        it.server.change("S", &json!({"max_msgs_per_subject": 2}));
+        assert!(it.state("messages") < before - it.subjects / 2);
+    }),
+    ("purge all", Follows::Result, |it| assert!(it.server.purge("S", "") > it.subjects)),
+];
+
+/// Sources cannot be combined with schedules. The last operations end the stream.
+const SOURCES: &[Operation] = &[
+    // The stream searches for earlier messages from the source.
+    ("add a source", Follows::Messages, |it| {
+        it.server.stream(json!({"name": "O"}));
+        it.server.publish("O", "x");
+        it.server.change("S", &json!({"sources": [{"name": "O"}]}));
+        it.server.seconds(1);
+        assert_eq!(it.state("messages"), it.subjects * VERSIONS + 2);
+    }),
+    ("add a source without messages", Follows::Messages, |it| {
+        it.server.stream(json!({"name": "P"}));
+        it.server.change("S", &json!({"sources": [{"name": "O"}, {"name": "P"}]}));
+        it.server.seconds(1);
+    }),
+    ("restart with sources", Follows::Messages, |it| it.restart(TestServer::restart)),
+    ("remove the sources", Follows::Result, |it| it.server.change("S", &json!({"sources": []}))),
+    ("compress", Follows::Result, |it| it.server.change("S", &json!({"compression": "s2"}))),
+    ("seal", Follows::Result, |it| it.server.change("S", &json!({"sealed": true}))),
+    ("delete the stream", Follows::Result, |it| {
+        assert_eq!(it.server.api("STREAM.DELETE.S", "")["success"], true);
+    }),
+];
+
+const WORK_QUEUE: &[Operation] = &[
+    ("take the jobs of a subject", Follows::Result, |it| {
+        it.consume(json!({"filter_subject": "s.150.*"}), &it.versions(150));
+        assert_eq!(it.state("messages"), it.subjects * VERSIONS - 3);
+    }),
+    ("take the first job", Follows::Result, |it| {
+        it.consume_first(json!({}), 1);
+        assert_eq!(it.state("first_seq"), 2);
+    }),
+    ("restart", Follows::Messages, |it| it.restart(TestServer::restart)),
+];
+
+/// The consumer `all` holds every message.
+const INTEREST: &[Operation] = &[
+    ("acknowledge the first messages", Follows::Result, |it| {
+        assert_eq!(it.pull("all", 3), [1, 2, 3]);
+        assert_eq!(it.state("first_seq"), 4);
+    }),
+    ("consume a subject", Follows::Result, |it| {
+        assert_eq!(it.create(json!({"filter_subject": "s.160.*"})), 4);
+        assert_eq!(it.pull("c", 2), it.versions(160)[..2]);
+    }),
+    // The stream checks each message after the consumer's floor, whatever its subject.
+    ("delete a consumer", Follows::Messages, |it| it.server.delete_consumer("S", "c")),
+    ("restart", Follows::Messages, |it| it.restart(TestServer::restart)),
+    ("delete the last consumer", Follows::Result, |it| {
+        it.server.delete_consumer("S", "all");
+        assert_eq!(it.state("messages"), 0);
+    }),
+];
+
+#[derive(Clone, Copy, Debug)]
+struct Cost {
+    bytes: u64,
+    steps: u64,
+}
+
+fn check_costs(fields: &Value, consumers: &[Value], tables: &[&[Operation]]) {
+    let mut streams = [SUBJECTS, 10 * SUBJECTS].map(|it| Large::new(it, fields, consumers));
+    let stored = streams[1].state("bytes");
+    let mut failures = Vec::new();
+    for (name, follows, operation) in tables.iter().copied().flatten() {
+        let [small, large] = streams.each_mut().map(|stream| {
+            let before = stream.server.disk().bytes_read();
+            let (steps, ()) = work_counter::of(|| operation(stream));
+            let bytes = stream.server.disk().bytes_read() - before;
+
+            stream.server.seconds(31);
+            assert_eq!(stream.memory.used_for(Purpose::ReadWindows), 0, "idle after {name}");
+            Cost { bytes, steps }
+        });
+        let line = format!(
+            "{name:42} bytes {:8} {:8}   steps {:8} {:8}   {follows:?}",
+            small.bytes, large.bytes, small.steps, large.steps
+        );
+        println!("{line}");
+
+        let reads_alike = large.bytes <= small.bytes + SLACK_BYTES;
+        // Quadratic work would grow a hundredfold.
+        let is_linear = large.steps <= 30 * small.steps + SLACK_STEPS;
+        let holds = match follows {
+            Follows::Result => reads_alike && large.steps <= small.steps + SLACK_STEPS,
+            Follows::Subjects => reads_alike && is_linear,
+            Follows::Messages => large.bytes <= stored / 8 && is_linear,
+            Follows::Bytes => large.bytes <= stored + stored / 8 && is_linear,
+        };
+        if !holds {
+            failures.push(line);
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn reads_and_sources_cost_what_they_return() {
+    check_costs(&json!({"allow_direct": true}), &[], &[READS, SOURCES]);
+}
+
+#[test]
+fn changes_cost_what_they_change() {
+    let bucket =
+        json!({"max_msgs_per_subject": 4, "allow_rollup_hdrs": true, "allow_atomic": true});
+    check_costs(&bucket, &[], &[CHANGES]);
+}
+
+#[test]
+fn a_work_queue_costs_what_its_workers_take() {
+    check_costs(&json!({"retention": "workqueue"}), &[], &[WORK_QUEUE]);
+}
+
+#[test]
+fn an_interest_stream_costs_what_its_consumers_take() {
+    let all = json!({"durable_name": "all", "ack_policy": "explicit"});
+    check_costs(&json!({"retention": "interest"}), &[all], &[INTEREST]);
+}
