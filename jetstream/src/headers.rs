@@ -57,10 +57,11 @@ pub const BATCH_COMMIT: &str = "Nats-Batch-Commit";
 pub const STREAM_SOURCE: &str = "Nats-Stream-Source";
 /// The identity of an origin stream, which changes when it is recreated.
 pub const STREAM_IDENTITY: &str = "Nats-Stream-Identity";
-/// Tells a mirror or source where its origin was restored. The Go server does not know it.
-pub const STREAM_RESTORED: &str = "Nats-Stream-Restored";
-/// Tells a mirror or source where and when its origin's messages begin. The Go server does not know it.
-pub const STREAM_START: &str = "Nats-Stream-Start";
+/// Tells a mirror or source the epochs of its origin. The Go server does not know it.
+pub const STREAM_EPOCHS: &str = "Nats-Stream-Epochs";
+/// In a heartbeat or flow control: the reader has not been told the stream's newest epoch. The Go
+/// server ignores it.
+pub const NEW_EPOCH: &str = "Nats-New-Epoch";
 /// The API level the sender relies on.
 pub const REQUIRED_API_LEVEL: &str = "Nats-Required-Api-Level";
 /// Who sent a message that came through an import.

@@ -1,6 +1,8 @@
 //! Snapshots and restores.
 
 use crate::{api, client, consumer, create, request, start};
+use std::fs;
+use std::path::Path;
 use support::{Server, Wire, wait_until};
 
 /// Takes a snapshot of a stream, acknowledging every chunk; the archive.
@@ -108,6 +110,119 @@ fn a_source_does_not_copy_a_restored_origin_again() {
     server.wait_for_exit();
     let server = start(store.path(), "", "");
     assert_eq!(copied_up_to(&mut client(&server, ""), 6), 6);
+}
+
+/// An edge with the stream `S`, and a hub whose stream `COPY` sources `S` over a leafnode connection.
+struct Sites {
+    hub: Server,
+    edge: Server,
+    stores: [tempfile::TempDir; 2],
+    leaf_address: std::net::SocketAddr,
+}
+
+impl Sites {
+    fn new(origin: &str) -> Sites {
+        let stores = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let leaf_address = support::reserved_address();
+        let hub = Sites::start_hub(stores[0].path(), leaf_address);
+        let edge = Sites::start_edge(stores[1].path(), leaf_address);
+        create(&mut client(&edge, ""), "S", origin);
+        let source = r#","sources":[{"name":"S","external":{"api":"$JS.edge.API"}}]"#;
+        create(&mut client(&hub, ""), "COPY", source);
+        Sites { hub, edge, stores, leaf_address }
+    }
+
+    fn start_hub(store: &Path, leaf_address: std::net::SocketAddr) -> Server {
+        start(store, "domain: hub", &format!("leafnodes {{ listen: \"{leaf_address}\" }}"))
+    }
+
+    fn start_edge(store: &Path, hub: std::net::SocketAddr) -> Server {
+        let remote = format!("leafnodes {{ remotes: [{{ url: \"nats://{hub}\" }}] }}");
+        start(store, "domain: edge", &remote)
+    }
+
+    /// Stops the edge, changes its store directory, and starts it again.
+    fn restart_edge(&mut self, change: impl FnOnce(&Path)) {
+        self.edge.signal("TERM");
+        self.edge.wait_for_exit();
+        change(self.stores[1].path());
+        self.edge = Sites::start_edge(self.stores[1].path(), self.leaf_address);
+    }
+
+    fn publish(&self, numbers: std::ops::Range<u64>) {
+        let mut wire = client(&self.edge, "");
+        for number in numbers {
+            assert!(!request(&mut wire, "S", &number.to_string()).contains("error"));
+        }
+    }
+
+    /// Waits until the hub has the number before `end`, and expects all lower numbers, each once.
+    fn expect_copied(&self, end: u64) {
+        let mut wire = client(&self.hub, "");
+        let encoded = |number: u64| data_encoding::BASE64.encode(number.to_string().as_bytes());
+        let mut get = |body: &str| api(&mut wire, "STREAM.MSG.GET.COPY", body)["message"].take();
+        let last = wait_until("the last message", || {
+            Some(get(r#"{"last_by_subj":"S"}"#)).filter(|it| it["data"] == encoded(end - 1))
+        });
+        assert_eq!(last["seq"], end);
+        for number in 0..end {
+            assert_eq!(get(&format!(r#"{{"seq":{}}}"#, number + 1))["data"], encoded(number));
+        }
+    }
+}
+
+fn copy_directory(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        let copy = to.join(path.file_name().expect("a name"));
+        if path.is_dir() {
+            copy_directory(&path, &copy);
+        } else {
+            fs::copy(&path, &copy).expect("a copy");
+        }
+    }
+}
+
+#[test]
+fn a_hub_misses_nothing_when_an_older_directory_of_its_edge_is_put_back() {
+    for retention in ["limits", "workqueue"] {
+        let mut sites = Sites::new(&format!(r#","retention":"{retention}""#));
+        let older = tempfile::tempdir().expect("a directory");
+        sites.publish(0..3);
+        sites.expect_copied(3);
+        sites.restart_edge(|store| copy_directory(store, older.path()));
+        sites.publish(3..8);
+        sites.expect_copied(8);
+
+        sites.restart_edge(|store| {
+            fs::remove_dir_all(store).expect("removed");
+            copy_directory(older.path(), store);
+        });
+        sites.publish(8..18);
+        sites.expect_copied(18);
+    }
+}
+
+#[test]
+fn a_hub_misses_nothing_when_its_edge_is_restored_twice_while_the_hub_is_down() {
+    let mut sites = Sites::new("");
+    sites.publish(0..3);
+    let mut archive = snapshot(&sites.edge, "S", "");
+    sites.publish(3..8);
+    sites.expect_copied(8);
+    sites.hub.signal("TERM");
+    sites.hub.wait_for_exit();
+
+    for numbers in [8..18, 18..20] {
+        let mut wire = client(&sites.edge, "");
+        assert_eq!(api(&mut wire, "STREAM.DELETE.S", "")["success"], true);
+        assert!(restore(&mut wire, "S", &archive)["error"].is_null());
+        sites.publish(numbers);
+        archive = snapshot(&sites.edge, "S", "");
+    }
+    sites.hub = Sites::start_hub(sites.stores[0].path(), sites.leaf_address);
+    sites.expect_copied(20);
 }
 
 #[test]

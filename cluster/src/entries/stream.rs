@@ -7,6 +7,7 @@ use crate::meta::json::{Fields, Object};
 use bytes::{Buf, BufMut, Bytes};
 use jetstream::store;
 use jetstream::store::age::Expired;
+use jetstream::store::epochs::EpochRecord;
 use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
 use jetstream::stream::{BatchPosition, Change, ReplicatedMessage, Stream};
@@ -42,6 +43,8 @@ pub enum StreamOp {
     /// Messages have passed `max_age` or their time to live. It is a field in the deletion of
     /// sequence 0, which the Go server ignores: it goes by its own clock.
     Expiry(Expired),
+    /// The epochs of the next messages. They too are a field in the deletion of sequence 0.
+    Epochs(Box<EpochRecord>),
     /// A range of sequences is skipped.
     Gap {
         /// The first skipped sequence.
@@ -266,6 +269,7 @@ impl StreamOp {
             Change::Limits(limits, first) => {
                 StreamOp::Marker(Marker::Limits { limits, first: first.get() })
             }
+            Change::Epochs(changes) => StreamOp::Epochs(changes),
             Change::Gap { first, count } => StreamOp::Gap { first, count },
         }
     }
@@ -305,6 +309,9 @@ impl StreamOp {
                     Some(marker) => return Ok(StreamOp::Marker(marker)),
                     None if fields.take::<bool>("loss_notice")? => return Ok(StreamOp::LossNotice),
                     None => {}
+                }
+                if let Some(changes) = fields.take("epochs")? {
+                    return Ok(StreamOp::Epochs(changes));
                 }
                 if let Some(last) = fields.take("expired")? {
                     return Ok(StreamOp::Expiry(Expired::by_age(last)));
@@ -364,6 +371,7 @@ impl StreamOp {
                 return Ok(());
             }
             StreamOp::Marker(marker) => (DELETE, empty_deletion().field("marker", marker).end()),
+            StreamOp::Epochs(changes) => (DELETE, empty_deletion().field("epochs", changes).end()),
             StreamOp::Expiry(Expired { last, ttls_until: None }) => {
                 (DELETE, empty_deletion().field("expired", &last.get()).end())
             }

@@ -57,6 +57,7 @@ fn operations_come_back() {
         StreamOp::Delete(Delete { requested, sequence: 4, no_erase: true }),
         StreamOp::Gap { first: 3, count: 4 },
         StreamOp::LossNotice,
+        StreamOp::Epochs(serde_json::from_str(r#"{"own":"a:1,b:4"}"#).expect("a record")),
         StreamOp::Expiry(Expired::by_age(7)),
         StreamOp::Expiry(Expired::by_ttl(7, Timestamp::from_nanos(1_800_000_000_000_000_001))),
         StreamOp::Marker(super::stream::Marker::Limits { limits, first: 2 }),

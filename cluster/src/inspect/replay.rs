@@ -146,6 +146,10 @@ impl Replay<'_> {
             }
             StreamOp::Gap { first, count } => stream.apply_gap(*first, *count, now),
             StreamOp::LossNotice => stream.cut_tail(now),
+            StreamOp::Epochs(changes) => {
+                stream.apply_epochs(changes);
+                Ok(())
+            }
             StreamOp::Purge(purge) => self.purge(purge),
             StreamOp::Expiry(expired) => {
                 stream.abandon_batch();

@@ -11,7 +11,6 @@ use jetstream::backup::read_consumer_state;
 use jetstream::config::{ConsumerConfig, StreamConfig};
 use jetstream::consumer::store::state::ConsumerState;
 use jetstream::metadata::Metadata;
-use jetstream::stream::sourcing::RestorePoint;
 use jetstream::util::time::{DateTime, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -211,8 +210,6 @@ pub struct StreamAssignment {
     pub reply: String,
     /// The state that it is restored with, as the archive has it.
     pub restore_state: Option<Arc<[u8]>>,
-    /// Where it was restored, for its mirrors and sources. A Go server drops this field.
-    pub restore_point: Option<Box<RestorePoint>>,
     pub(crate) unknown: Unknown,
 }
 
@@ -266,7 +263,6 @@ impl StreamAssignment {
             subject: String::new(),
             reply: String::new(),
             restore_state: None,
-            restore_point: None,
             unknown: Unknown::default(),
         }
     }
@@ -282,7 +278,6 @@ impl StreamAssignment {
         // An earlier meta leader's clock may have been ahead.
         let earliest = self.created.to_timestamp().saturating_add(Duration::from_nanos(1));
         self.created = now.max(earliest).to_date_time();
-        self.restore_point = None;
     }
 
     /// Whether this is the stream of `earlier` after [`StreamAssignment::start_over`]. One that was
@@ -321,7 +316,6 @@ impl StreamAssignment {
             subject: fields.take("subject")?,
             reply: fields.take("reply")?,
             restore_state: fields.raw("restore_state").map(Into::into),
-            restore_point: fields.take("restore_point")?,
             unknown: fields.rest(),
         })
     }
@@ -333,8 +327,7 @@ impl StreamAssignment {
             .field("created", &self.created)
             .raw("stream", &self.stream.json)
             .raw("group", &self.group.encode())
-            .field("sync", &self.sync)
-            .unless_default("restore_point", &self.restore_point);
+            .field("sync", &self.sync);
         if detail == Detail::Proposal {
             object.unless_default("subject", &self.subject).unless_default("reply", &self.reply);
             if let Some(state) = &self.restore_state {

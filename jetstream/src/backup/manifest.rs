@@ -4,6 +4,7 @@ use super::BackupError;
 use crate::config::ConsumerConfig;
 use crate::consumer::store::state::{ConsumerState, PendingDelivery};
 use crate::gojson;
+use crate::store::epochs::EpochRecord;
 use crate::store::source_positions::ExportedPositions;
 use crate::types::{SequencePair, StreamSequence, StreamState};
 use crate::util::time::{DateTime, Timestamp};
@@ -28,6 +29,8 @@ pub struct BackupState {
     pub created: Option<DateTime>,
     /// The stream's positions in its sources; not in backups of the Go server.
     pub sources: Option<ExportedPositions>,
+    /// The epochs of the stream and of its sources, if it has recorded any.
+    pub epochs: Option<EpochRecord>,
 }
 
 #[derive(Serialize)]
@@ -37,6 +40,8 @@ struct WrittenState<'a> {
     created: Timestamp,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     sources: &'a ExportedPositions,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    epochs: Option<&'a EpochRecord>,
 }
 
 impl BackupState {
@@ -45,8 +50,9 @@ impl BackupState {
         state: &StreamState,
         created: Timestamp,
         sources: &ExportedPositions,
+        epochs: Option<&EpochRecord>,
     ) -> Vec<u8> {
-        gojson::to_vec(&WrittenState { state, created, sources }).unwrap_or_default()
+        gojson::to_vec(&WrittenState { state, created, sources, epochs }).unwrap_or_default()
     }
 
     pub(super) fn read(json: &[u8]) -> Result<BackupState, BackupError> {

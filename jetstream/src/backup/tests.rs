@@ -42,6 +42,7 @@ fn written(messages: &[BackupMessage], consumers: Vec<ConsumerBackup>, last: u64
     let frozen = Frozen {
         state,
         sources: Default::default(),
+        epochs: None,
         messages: Box::new(Messages(stored.collect())),
     };
     let now = Timestamp::from_seconds(1_700_000_100);

@@ -1,11 +1,13 @@
 //! Encodes a point-in-time backup of a stream on demand, as it is read.
 
 use super::{BackupState, ConsumerBackup, EntryHeader, Frozen, FrozenMessages, MAGIC};
+use crate::store::epochs::EpochRecord;
 use crate::store::file::compression::StreamEncoder;
 use crate::store::source_positions::ExportedPositions;
 use crate::types::{StreamSequence, StreamState};
 use crate::util::time::Timestamp;
 use std::io::{self, Read};
+use std::sync::Arc;
 
 /// What is still to be written.
 enum Next {
@@ -21,6 +23,7 @@ pub struct BackupWriter {
     consumers: std::vec::IntoIter<ConsumerBackup>,
     messages: Box<dyn FrozenMessages>,
     sources: ExportedPositions,
+    epochs: Option<Arc<EpochRecord>>,
     last: StreamSequence,
     /// The last message written, for the text of an error.
     written: u64,
@@ -39,7 +42,7 @@ impl BackupWriter {
         created: Timestamp,
         now: Timestamp,
     ) -> BackupWriter {
-        let Frozen { state, sources, messages } = frozen;
+        let Frozen { state, sources, epochs, messages } = frozen;
         let consumer_count = consumers.len() as u64;
         let state = StreamState { consumers: consumer_count, ..state };
         BackupWriter {
@@ -49,6 +52,7 @@ impl BackupWriter {
             consumers: consumers.into_iter(),
             messages,
             sources,
+            epochs,
             created,
             now,
             encoder: StreamEncoder::default(),
@@ -83,7 +87,12 @@ impl BackupWriter {
                 self.encoder.write(MAGIC, &mut self.ready);
                 self.put_file(
                     "state.json",
-                    &BackupState::write(&state, self.created, &self.sources),
+                    &BackupState::write(
+                        &state,
+                        self.created,
+                        &self.sources,
+                        self.epochs.as_deref(),
+                    ),
                 );
                 self.next = Next::Consumer;
             }

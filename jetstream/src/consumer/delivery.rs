@@ -237,7 +237,8 @@ impl Consumer {
             timestamp: u64::try_from(candidate.message.timestamp().nanos()).unwrap_or(0),
             pending: left,
         };
-        let reply = ack_reply(self.names.ack_prefix(), &info, replies);
+        let is_marked = candidate.count == 1 && self.has_new_epoch();
+        let reply = ack_reply(self.names.ack_prefix(), &info, is_marked, replies);
 
         let headers_only = self.config().headers_only;
         let mut header = headers_only.then(|| {
@@ -572,9 +573,15 @@ impl Consumer {
     }
 }
 
-/// The reply subject of a delivery, cut off a buffer that others share.
+/// The reply subject of a delivery, cut off a buffer that others share. For `is_marked`, see
+/// [`Consumer::follow_epoch`].
 #[inline]
-fn ack_reply(prefix: &str, info: &super::subjects::AckInfo, buffer: &mut BytesMut) -> Bytes {
+fn ack_reply(
+    prefix: &str,
+    info: &super::subjects::AckInfo,
+    is_marked: bool,
+    buffer: &mut BytesMut,
+) -> Bytes {
     // Five numbers of at most 20 digits, and dots.
     let needed = prefix.len() + 5 * 21;
     if buffer.capacity() < needed {
@@ -584,6 +591,9 @@ fn ack_reply(prefix: &str, info: &super::subjects::AckInfo, buffer: &mut BytesMu
         *buffer = BytesMut::with_capacity(len);
     }
     buffer.extend_from_slice(prefix.as_bytes());
+    if is_marked {
+        buffer.extend_from_slice(b"0");
+    }
     info.write(buffer);
     buffer.split().freeze()
 }

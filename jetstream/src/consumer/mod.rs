@@ -272,6 +272,7 @@ struct Push {
     /// When a heartbeat is due.
     heartbeat: Option<Timestamp>,
     flow: Option<Box<FlowControl>>,
+    epoch: sourcing::ToldEpoch,
 }
 
 /// The state of a pull consumer.
@@ -297,7 +298,13 @@ impl Consumer {
         let mode = if config.is_push() {
             let flow = config.flow_control.then(|| Box::new(FlowControl::new()));
             let subject = Bytes::copy_from_slice(config.deliver_subject.as_bytes());
-            Mode::Push(Push { subject, active: false, heartbeat: None, flow })
+            Mode::Push(Push {
+                subject,
+                active: false,
+                heartbeat: None,
+                flow,
+                epoch: Default::default(),
+            })
         } else {
             let max = usize::try_from(config.max_waiting).unwrap_or(0);
             let ranked = config.priority_policy == PriorityPolicy::Prioritized;

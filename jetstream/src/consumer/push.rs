@@ -76,6 +76,7 @@ impl Consumer {
     /// Sends an idle heartbeat.
     pub(super) fn send_push_heartbeat(&mut self, now: Timestamp) {
         let mut header = self.heartbeat_header().into_bytes();
+        self.mark_new_epoch(&mut header);
         let Mode::Push(push) = &self.mode else { return };
         let subject = push.subject.clone();
         let unanswered = push.flow.as_ref().and_then(|flow| flow.unanswered());
@@ -110,8 +111,9 @@ impl Consumer {
         let Some(flow) = &mut push.flow else { return };
         flow.requested(reply.clone());
         let subject = push.subject.clone();
-        let header = Bytes::from_static(b"NATS/1.0 100 FlowControl Request\r\n\r\n");
-        self.effect(ConsumerEffect::Send { subject, reply, header });
+        let mut header = b"NATS/1.0 100 FlowControl Request\r\n\r\n".to_vec();
+        self.mark_new_epoch(&mut header);
+        self.effect(ConsumerEffect::Send { subject, reply, header: header.into() });
     }
 
     /// Handles a message on the consumer's flow control subject. Only the reply to the latest

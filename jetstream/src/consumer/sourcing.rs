@@ -1,4 +1,4 @@
-//! The consumer of a mirror or source, after a change of its stream's retention.
+//! The consumer of a mirror or source, after a change of its stream's retention or epoch.
 //!
 //! A limits stream gives such a reader a direct consumer, and any other stream a durable. Only the
 //! reader knows what it has stored, so it has to ask for the other kind itself:
@@ -8,8 +8,10 @@
 //!
 //! Both expire once their reader has left.
 
-use super::Consumer;
-use crate::config::RetentionPolicy;
+use super::{Consumer, Mode};
+use crate::config::{AckPolicy, RetentionPolicy};
+use crate::headers;
+use crate::store::epochs::EpochId;
 use crate::util::time::Timestamp;
 use std::time::Duration;
 
@@ -17,7 +19,51 @@ use std::time::Duration;
 /// the reader's longest waits between requests.
 pub(crate) const OUTDATED_THRESHOLD: Duration = Duration::from_secs(300);
 
+/// What the reader of a push consumer knows of the stream's epochs. A restart or a new leader of the
+/// consumer forgets this, so the reader asks once more.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ToldEpoch {
+    newest: EpochId,
+    is_outdated: bool,
+}
+
 impl Consumer {
+    /// Records that the reader is told the stream's epochs, up to `newest`.
+    pub(crate) fn tell_epoch(&mut self, newest: EpochId) {
+        if let Mode::Push(push) = &mut self.mode {
+            push.epoch = ToldEpoch { newest, is_outdated: false };
+        }
+    }
+
+    /// Compares the stream's `newest` epoch with what a mirror or source was told. While they
+    /// differ, everything that the consumer sends has a mark, which makes a reader on one of our
+    /// servers ask again. A single notice could be lost, and a Go server would store a header with
+    /// the message. So a delivery is marked by a leading zero in its delivery count, which all other
+    /// readers ignore.
+    pub(crate) fn follow_epoch(&mut self, newest: impl FnOnce() -> EpochId) {
+        let (config, is_asleep) = (self.config(), self.is_asleep());
+        let serves_copy = config.sourcing || config.ack_policy == AckPolicy::FlowControl;
+        if serves_copy && let Mode::Push(push) = &mut self.mode {
+            if is_asleep {
+                // Another leader may tell the reader of other epochs.
+                push.epoch.newest = EpochId::UNKNOWN;
+            }
+            push.epoch.is_outdated = push.epoch.newest != newest();
+        }
+    }
+
+    /// Whether deliveries are marked; see [`Consumer::follow_epoch`].
+    pub(super) fn has_new_epoch(&self) -> bool {
+        matches!(&self.mode, Mode::Push(push) if push.epoch.is_outdated)
+    }
+
+    /// Marks the header of a heartbeat or of flow control; see [`Consumer::follow_epoch`].
+    pub(super) fn mark_new_epoch(&self, header: &mut Vec<u8>) {
+        if self.has_new_epoch() {
+            headers::append(header, headers::NEW_EPOCH, "true");
+        }
+    }
+
     /// Whether this direct consumer only holds messages for the durable that will replace it.
     pub(super) fn awaits_durable(&self) -> bool {
         self.retention != RetentionPolicy::Limits && self.config().is_source_direct()

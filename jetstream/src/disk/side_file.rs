@@ -35,17 +35,20 @@ pub enum SideFile {
     Refilling,
     /// The log that a stream or consumer gives up as it scales down to one replica.
     LastLog,
+    /// The epochs of a stream and of its sources.
+    Epochs,
 }
 
 impl SideFile {
     /// Every kind of side file.
-    pub const ALL: [SideFile; 6] = [
+    pub const ALL: [SideFile; 7] = [
         SideFile::Lost,
         SideFile::Kept,
         SideFile::Reserved,
         SideFile::Emptied,
         SideFile::Refilling,
         SideFile::LastLog,
+        SideFile::Epochs,
     ];
 
     /// The name of the file.
@@ -57,6 +60,7 @@ impl SideFile {
             SideFile::Emptied => "emptied.db",
             SideFile::Refilling => "refilling.db",
             SideFile::LastLog => "last-log",
+            SideFile::Epochs => "epochs.db",
         }
     }
 
@@ -102,7 +106,7 @@ impl SideFile {
             SideFile::Lost => first == BARE_SEQUENCE_SET,
             SideFile::Kept | SideFile::Emptied => first == b'{',
             SideFile::Reserved => first.is_ascii_digit(),
-            SideFile::Refilling => false,
+            SideFile::Refilling | SideFile::Epochs => false,
             SideFile::LastLog => first.is_ascii_alphanumeric(),
         }
     }

@@ -8,6 +8,7 @@ pub(crate) mod crash_points;
 pub(crate) mod damage;
 pub(crate) mod deletion;
 pub(crate) mod delivery;
+mod epochs;
 pub(crate) mod expiry;
 pub(crate) mod large_states;
 pub(crate) mod management;

@@ -28,6 +28,7 @@ const MAX_PREDECESSORS: usize = 8;
 pub(crate) struct Predecessor {
     /// Separated by form feeds, as in an index name.
     filters: Vec<u8>,
+    pub(crate) index_name: String,
     pub(crate) position: SourcePosition,
 }
 
@@ -83,16 +84,25 @@ impl FormerSources {
         let prefix = format!("{start} {} ", old_origin_name(source));
         let all = self.entries.iter().filter_map(|(key, position)| {
             let rest = key.strip_prefix(prefix.as_bytes())?;
-            Some((rest.split(|byte| *byte == b' ').next()?, position))
+            Some((key.as_slice(), rest.split(|byte| *byte == b' ').next()?, position))
         });
 
-        let mut all: Vec<(&[u8], &SourcePosition)> = all.collect();
-        all.sort_by_key(|(_, position)| Reverse(position.stored));
+        let mut all: Vec<(&[u8], &[u8], &SourcePosition)> = all.collect();
+        all.sort_by_key(|(.., position)| Reverse(position.stored));
         all.into_iter()
             .take(MAX_PREDECESSORS)
-            .map(|(filters, at)| Predecessor { filters: filters.to_vec(), position: at.clone() })
+            .map(|(key, filters, at)| Predecessor {
+                filters: filters.to_vec(),
+                index_name: String::from_utf8_lossy(index_name_in(key)).into_owned(),
+                position: at.clone(),
+            })
             .collect()
     }
+}
+
+/// The index name in the key of a former source.
+pub(super) fn index_name_in(key: &[u8]) -> &[u8] {
+    key.splitn(2, |byte| *byte == b' ').nth(1).unwrap_or_default()
 }
 
 /// The first field of a source's key. `None` for a source that says exactly what it wants, by a

@@ -17,6 +17,7 @@ pub mod age;
 #[cfg(test)]
 pub(crate) mod conformance;
 pub mod deletes;
+pub mod epochs;
 pub mod error;
 pub mod file;
 pub mod filter;
@@ -38,6 +39,7 @@ use crate::disk::DiskJob;
 use crate::schedules::ScheduleEvent;
 use crate::store::age::{AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
+use crate::store::epochs::EpochRecord;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::message::{MessageMetadata, StoredMessage};
@@ -626,6 +628,15 @@ pub trait Store: Send {
 
     /// Records a source position that was recovered from the stream's messages.
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition);
+
+    /// The epochs of the stream and of its sources, if any were ever set.
+    fn epochs(&self) -> Option<Arc<EpochRecord>>;
+
+    /// Replaces the epochs. The next sync makes them durable.
+    fn set_epochs(&mut self, record: Arc<EpochRecord>);
+
+    /// Whether the epochs wait for a sync.
+    fn has_unsaved_epochs(&self) -> bool;
 
     /// Tells the store how many consumers the stream has, for its state.
     fn set_consumers(&mut self, count: u64);

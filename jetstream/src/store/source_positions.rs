@@ -17,7 +17,7 @@
 
 use crate::config::{RetentionPolicy, StreamConfig, StreamSource};
 use crate::headers;
-use crate::store::former_sources::{FormerSources, Predecessor, removed_sources};
+use crate::store::former_sources::{FormerSources, Predecessor, index_name_in, removed_sources};
 use crate::store::timewheel::{WheelDecodeError, put_header, take_header};
 use crate::stream::sourcing::names::index_name;
 use crate::util::time::Timestamp;
@@ -40,8 +40,7 @@ pub struct SourcePosition {
     pub sequence: u64,
     /// The origin's identity, a hash of its creation time. Empty if unknown.
     pub identity: String,
-    /// When this stream stored the message, which tells whether its origin was restored since.
-    /// [`Timestamp::ZERO`] if unknown.
+    /// When this stream stored the message; [`Timestamp::ZERO`] if unknown.
     #[serde(default)]
     pub stored: Timestamp,
 }
@@ -96,6 +95,12 @@ impl SourcePositions {
     /// The former sources whose messages `source` does not store again.
     pub(crate) fn predecessors(&self, source: &StreamSource) -> Vec<Predecessor> {
         self.former.predecessors(source)
+    }
+
+    /// The index names of all present and former sources.
+    pub(crate) fn index_names(&self) -> impl Iterator<Item = &[u8]> {
+        let former = self.former.entries().map(|(key, _)| index_name_in(key));
+        self.sources.keys().map(Vec::as_slice).chain(former)
     }
 
     /// Whether any former source is remembered.

@@ -76,6 +76,7 @@ impl Stream {
             return self.refuse(&proposal.reply, ErrorKind::InsufficientResources.into());
         }
 
+        self.record_epochs();
         if self.lacks_interest(&proposal.subject) {
             return self.skip(proposal, &actions, member, now);
         }

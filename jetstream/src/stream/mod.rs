@@ -32,6 +32,7 @@ mod counter;
 mod decimal;
 mod dedupe;
 mod direct_get;
+mod epochs;
 mod following;
 mod full_disk;
 mod id_log;
@@ -95,6 +96,7 @@ use bytes::Bytes;
 use confirmations::HeldConfirmations;
 pub(crate) use dedupe::RecentIds;
 use dedupe::{Dedupe, IdRecovery};
+use epochs::EpochState;
 use incidents::Incidents;
 use outbox::Outbox;
 use publish_headers::{PublishHeaders, given};
@@ -138,6 +140,7 @@ pub struct Stream {
     atomic: AtomicBatches,
     fast: FastBatches,
     sourcing: Sourcing,
+    epochs: EpochState,
     /// Deferred purges of a large stream, mostly rollups, for the driver to run.
     rollups: VecDeque<PurgeRequest>,
     /// The deferred purges of an unreplicated stream that run again when it resumes.
@@ -201,6 +204,7 @@ impl Stream {
             atomic: AtomicBatches::default(),
             fast: FastBatches::default(),
             sourcing: Sourcing::default(),
+            epochs: EpochState::new(store.peek(|store| store.epochs())),
             rollups: VecDeque::new(),
             failed_rollups: Vec::new(),
             removed_bytes: 0,
@@ -222,6 +226,7 @@ impl Stream {
     /// mirror and sources.
     pub fn start(&mut self, now: Timestamp) {
         self.start_id_recovery(now);
+        self.start_epoch(now);
         if let Err(error) = self.end_fired_schedule() {
             self.start_failed(error);
         }
@@ -405,6 +410,7 @@ impl Stream {
     pub fn committed(&mut self, durable: StreamSequence) {
         self.outbox.committed(durable);
         self.atomic.durable(durable);
+        self.subscribe_when_saved();
     }
 
     /// How many messages wait for [`committed`](Stream::committed).

@@ -43,6 +43,9 @@ impl Stream {
         }
 
         if self.leads() {
+            if old.mirror.is_some() {
+                self.renew_epoch(now);
+            }
             self.update_sourcing(&old, now);
             self.advise(Action::Modify, now);
         }

@@ -253,6 +253,7 @@ fn describe_stream(op: &StreamOp) -> Value {
         StreamOp::Purge(it) => json!({"op": "purge", "last_seq": it.last, "request": it.request}),
         StreamOp::Delete(it) => json!({"op": "delete", "seq": it.sequence, "erase": !it.no_erase}),
         StreamOp::Marker(marker) => json!({"op": "marker", "marker": marker}),
+        StreamOp::Epochs(changes) => json!({"op": "epochs", "epochs": changes}),
         StreamOp::LossNotice => json!({"op": "loss_notice"}),
         StreamOp::Expiry(expired) => match expired.ttls_until {
             None => json!({"op": "expiry", "last_seq": expired.last.get()}),

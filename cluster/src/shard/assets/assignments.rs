@@ -512,7 +512,7 @@ impl Hosting {
                     && is_restart
                     && let Some(emptied) = cx.engine.replica(id)
                 {
-                    emptied.set_emptied(cx.now);
+                    emptied.set_emptied();
                 }
 
                 // If the group has other peers, its next leader reports the loss.
@@ -540,10 +540,6 @@ impl Hosting {
                 id
             }
         };
-
-        if let Some((point, stream)) = new.restore_point.clone().zip(cx.engine.replica(id)) {
-            stream.set_restore_point(*point);
-        }
 
         ready!(sync_first(id, new, attempt, assets, cx));
         if !group.is_replicated() && assets.replicas().group_id(id).is_some() {

@@ -13,11 +13,11 @@ use super::Assets;
 use super::changes::Origin;
 use super::failures::Failures;
 use super::replies::Reply;
+use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
-use crate::meta::{Change, Malformed};
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
@@ -27,7 +27,6 @@ use jetstream::api::error::ErrorKind;
 use jetstream::api::responses::Response;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::shard::{ClientId, Level, Outgoing, RestoreId};
-use jetstream::stream::Stream;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Poll;
@@ -36,10 +35,6 @@ use std::task::Poll;
 const PROPOSE_AGAIN: Time = Time::from_secs(1);
 /// How long the last reply waits for leaders. The stream is restored even if it has no quorum.
 const LEADER_WAIT: Time = Time::from_secs(4);
-/// How long the meta leader is asked to record the restore point. A Go server never does.
-const RECORD_WAIT: Time = Time::from_secs(30);
-/// Where the meta leader gets a restored stream's assignment, with its restore point.
-pub(crate) const RESTORED: &str = "$SYS.JSC.STREAM.ASSIGNMENT.RESTORED";
 
 /// A stream that this server restores.
 struct Restore {
@@ -67,9 +62,6 @@ impl Restore {
         let (account, name) = (self.assignment.account(), self.assignment.name());
         let consumers = self.consumers.iter().map(|it| Some(it.name.as_str()));
         self.awaited = consumers.chain([None]).map(|it| asset(account, name, it)).collect();
-        let stream = cx.engine.hosted(account, name).and_then(|id| cx.engine.stream(id));
-        self.assignment.restore_point =
-            stream.and_then(Stream::restore_point).cloned().map(Box::new);
     }
 
     /// Does what is due after the archive has ended. Returns whether anything is left to do.
@@ -80,9 +72,6 @@ impl Restore {
         let assigned = assigned.filter(|it| it.assignment.created == self.assignment.created);
         self.consumers
             .retain(|it| assigned.is_some_and(|all| !all.consumers.contains_key(&it.name)));
-        let lacks_point = self.assignment.restore_point.is_some()
-            && assigned.is_some_and(|it| it.assignment.restore_point.is_none())
-            && cx.time < self.ended + RECORD_WAIT;
 
         while self.awaited.pop_if(|asset| is_served(asset, assets, cx)).is_some() {}
         if (self.awaited.is_empty() || self.ended + LEADER_WAIT <= cx.time)
@@ -97,12 +86,8 @@ impl Restore {
             for consumer in self.consumers.clone() {
                 cx.forward_proposal(Op::AssignConsumer(consumer));
             }
-            // A new assignment could disturb the first election.
-            if lacks_point && self.reply.is_none() {
-                cx.out.send_system(RESTORED, &self.assignment.encode());
-            }
         }
-        self.reply.is_some() || lacks_point || !self.consumers.is_empty()
+        self.reply.is_some() || !self.consumers.is_empty()
     }
 }
 
@@ -112,29 +97,6 @@ fn is_served(asset: &Asset, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
     let has_joined = assets.replicas().group_of(asset, cx.engine).is_some();
     let leads = assets.leads_asset(asset, cx.engine);
     !group.is_replicated() || (has_joined && (leads || assets.successor(asset, cx).is_some()))
-}
-
-/// On the meta leader, adds the restore point in a message on [`RESTORED`] to its assignment.
-pub(crate) fn record_restore_point(
-    payload: &[u8],
-    cx: &mut ClusterContext<'_>,
-) -> Result<(), Malformed> {
-    let restored = StreamAssignment::decode(payload)?;
-    let Ok(current) = cx.meta.planned_stream(restored.account(), restored.name()) else {
-        return Ok(());
-    };
-    // A Go peer may not have created the stream yet, and has no use for the update.
-    let has_go_peer = current
-        .group
-        .peers
-        .iter()
-        .any(|peer| *peer != cx.own && cx.nodes.is_online_go_server(*peer));
-    if current.created == restored.created && current.restore_point.is_none() && !has_go_peer {
-        let mut new = current.with_group(current.group.clone());
-        new.restore_point = restored.restore_point;
-        cx.propose(Op::UpdateStream(new));
-    }
-    Ok(())
 }
 
 /// Whether `peer` is the one that gets the archive of a stream that is restored.

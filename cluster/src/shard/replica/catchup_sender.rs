@@ -8,7 +8,7 @@
 //! peer's [window](crate::shard::peer_windows).
 
 use super::streams::catchup::{
-    COMMIT_INDEX, MAX_BYTES_PER_TURN, MAX_REPAIR_BYTES_PER_TURN, OVERHEAD, REMOVED_IDS,
+    COMMIT_INDEX, EPOCHS, MAX_BYTES_PER_TURN, MAX_REPAIR_BYTES_PER_TURN, OVERHEAD, REMOVED_IDS,
     SOURCE_POSITIONS, SyncRequest, weight,
 };
 use super::streams::{StreamReplica, StreamReplicas, repair};
@@ -356,6 +356,8 @@ impl CatchupSenders {
                         stream.store().with(|store| store.source_positions()).export()
                     );
                     headers::append(&mut header, SOURCE_POSITIONS, &positions.to_string());
+                    let epochs = serde_json::json!(stream.export_epochs());
+                    headers::append(&mut header, EPOCHS, &epochs.to_string());
                     let commit = cx.groups.raft(served.group).map_or(0, |raft| raft.progress().0.0);
                     headers::append(&mut header, COMMIT_INDEX, &commit.to_string());
                 }

@@ -3,7 +3,7 @@
 //! A source then stores each message once. A mirror stops, says so, and leaves the new messages and
 //! the direct gets to the origin.
 
-use super::features::restore;
+use super::features::{back_up, restore};
 use super::script::{merged, numbers};
 use super::test_cluster::TestCluster;
 use serde_json::{Value, json};
@@ -119,6 +119,126 @@ fn no_message_of_a_replaced_origin_is_lost_in_a_cluster() {
 fn no_new_message_of_an_origin_in_memory_is_lost_after_its_restart() {
     check_all(3, 1, &[Event::Restart]);
     check_all(3, 3, &[Event::Restart]);
+}
+
+/// `S` with its source `T` and its mirror `M`, which are on all three servers.
+fn with_copies(origin: Value) -> TestCluster {
+    let mut cluster = TestCluster::with_stream(origin);
+    cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
+    cluster.add_stream(json!({ "name": "M", "mirror": { "name": "S" } }));
+    cluster.seconds(3);
+    cluster
+}
+
+#[test]
+fn elections_and_restarts_repeat_nothing_and_stop_no_mirror() {
+    for origin in [
+        json!({}),
+        json!({ "storage": "memory" }),
+        json!({ "retention": "interest" }),
+        json!({ "retention": "interest", "num_replicas": 1 }),
+    ] {
+        let mut cluster = with_copies(origin.clone());
+        // A consumer that reads nothing keeps the messages that a mistake would copy again.
+        cluster.add_consumer(json!({}));
+        for round in 0..9 {
+            cluster.fill(round * 2..round * 2 + 2);
+            let stream = ["S", "T", "M"][round % 3];
+            let leader = cluster.leading(stream);
+            cluster.kill(leader, round % 2 == 0);
+            cluster.seconds([0, 8][round % 2]);
+            cluster.start(leader);
+            cluster.seconds(12);
+        }
+        for stream in ["T", "M"] {
+            assert_eq!(cluster.content(stream), numbers(0..18), "{stream} of {origin}");
+        }
+    }
+}
+
+/// The log that had the epochs is gone, so they must come with the catch-up.
+#[test]
+fn a_rebuilt_replica_knows_the_epochs_of_its_stream_and_of_its_source() {
+    for rebuilt in ["S", "T", "M"] {
+        let mut cluster = with_copies(json!({}));
+        cluster.fill(0..3);
+        cluster.seconds(3);
+        let (backup, chunks) = back_up(&mut cluster);
+        cluster.step_down("S");
+        cluster.fill(3..6);
+        cluster.seconds(5);
+
+        let follower = cluster.followers(rebuilt)[0];
+        cluster.discard_log(Some(rebuilt));
+        cluster.kill(follower, false);
+        cluster.wipe(follower);
+        cluster.start(follower);
+        cluster.seconds(20);
+        cluster.converge();
+        cluster.mute(&["$JS.API.CONSUMER.CREATE."]);
+        cluster.make_leader(rebuilt, follower);
+        cluster.fill(6..7);
+        if rebuilt == "S" {
+            cluster.mute(&[]);
+        }
+        cluster.seconds(15);
+        let copied = [cluster.content("T"), cluster.content("M")];
+        assert!(copied.iter().all(|it| *it == numbers(0..it.len().max(6))), "{copied:?}");
+
+        cluster.api(0, "STREAM.DELETE.S", "");
+        restore(&mut cluster, &backup["config"], &chunks);
+        cluster.fill(7..17);
+        cluster.mute(&[]);
+        cluster.seconds(40);
+        let [in_source, in_mirror] = copied;
+        assert_eq!(cluster.content("T"), [in_source, numbers(7..17)].concat(), "{rebuilt}");
+        assert_eq!(cluster.content("M"), in_mirror, "{rebuilt}");
+    }
+}
+
+#[test]
+fn a_source_misses_nothing_of_an_origin_that_is_restored_twice_while_it_is_cut_off() {
+    let mut cluster = with_copies(json!({}));
+    cluster.fill(0..3);
+    let mut backup = back_up(&mut cluster);
+    cluster.fill(3..8);
+    cluster.seconds(3);
+
+    cluster.mute(&["$JS.API.CONSUMER.CREATE."]);
+    for numbers in [8..18, 18..20] {
+        cluster.api(0, "STREAM.DELETE.S", "");
+        restore(&mut cluster, &backup.0["config"], &backup.1);
+        cluster.fill(numbers);
+        backup = back_up(&mut cluster);
+    }
+    cluster.mute(&[]);
+    cluster.seconds(40);
+    assert_eq!(cluster.content("T"), numbers(0..20));
+}
+
+/// The identity stays, and the origin has restarted since it lost its messages.
+#[test]
+fn a_source_starts_over_with_an_origin_that_has_lost_all_its_replicas() {
+    for replicas in [1, 2] {
+        let mut cluster = TestCluster::new(5);
+        cluster.add_stream(json!({ "num_replicas": replicas }));
+        cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }], "num_replicas": 5 }));
+        cluster.fill(0..5);
+        cluster.seconds(3);
+
+        cluster.mute(&["$JS.API.CONSUMER.CREATE."]);
+        let peers = cluster.peers("S");
+        for (is_wiped, numbers) in [(true, 5..12), (false, 12..14)] {
+            peers.iter().for_each(|server| cluster.kill(*server, false));
+            peers.iter().filter(|_| is_wiped).for_each(|server| cluster.wipe(*server));
+            peers.iter().for_each(|server| cluster.start(*server));
+            cluster.seconds(30);
+            cluster.fill(numbers);
+        }
+        cluster.mute(&[]);
+        cluster.seconds(40);
+        assert_eq!(cluster.content("T"), numbers(0..14), "R{replicas}");
+    }
 }
 
 /// As after a failover: the new origin has another identity, and the same messages.

@@ -10,6 +10,7 @@ use crate::api::responses::{EmptyBody, Response, Success};
 use crate::api::subjects::{Call, StreamCall, is_cancel_move};
 use crate::consumer::ConsumerInfo;
 use crate::shard::commit::pending_replies::{PendingReplies, PendingReply, SyncTarget};
+use crate::shard::entry::source_consumers;
 use crate::shard::{AssetId, Host, ShardContext, StreamEntry};
 use crate::stream::Action;
 use bytes::Bytes;
@@ -97,11 +98,14 @@ impl<'a> ReplyTo<'a> {
         cx.record_response(&replied);
 
         // A source learns which stream of this name it reads.
-        let is_sourcing = id
-            .consumer()
-            .and_then(|id| entry.consumers.get(id))
-            .is_some_and(|c| c.consumer.config().sourcing);
-        let header = if is_sourcing { entry.stream.history_header() } else { Vec::new() };
+        let is_sourcing =
+            |id: &_| entry.consumers.get(*id).is_some_and(|c| c.consumer.config().sourcing);
+        let sourcing = id.consumer().filter(is_sourcing);
+        if is_new && let Some(id) = id.consumer() {
+            source_consumers::tell_epoch(entry, id);
+        }
+        let header =
+            sourcing.map(|id| source_consumers::tell_history(entry, id)).unwrap_or_default();
         entry.hold(awaited, self.respond(&call, json).with_header(header), cx);
     }
 

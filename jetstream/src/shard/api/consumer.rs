@@ -12,7 +12,7 @@ use crate::api::requests::{
 use crate::api::responses::{
     ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Paused, Success,
 };
-use crate::config::StorageType;
+use crate::config::{ConsumerConfig, StorageType};
 use crate::consumer::config::admission;
 use crate::consumer::reset::sequence_of;
 use crate::consumer::{Consumer, ConsumerInfo, Counted};
@@ -23,8 +23,8 @@ use crate::shard::assets::offline::{Listed, MixedPage};
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::consumer_set::Handover;
 use crate::shard::entry::consumers::{ConsumerPlan, not_created};
-use crate::shard::entry::kept;
 use crate::shard::entry::store_jobs::Cost;
+use crate::shard::entry::{kept, source_consumers};
 use crate::shard::recovery::files::has_files;
 use crate::shard::scheduler::dispatch::resume_first;
 use crate::shard::scheduler::store_queue::{StoreState, size};
@@ -65,14 +65,8 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     /// Creates or updates a consumer.
     pub(super) fn create(self, requested: CreateConsumerRequest) -> Served {
         let ConsumerApi { entry, request, cx } = self;
-        let mut header = Vec::new();
         if requested.config.is_internal() {
             check_identity(&entry.stream.identity(), request.header)?;
-            header = if requested.config.sourcing {
-                entry.stream.history_header()
-            } else {
-                entry.stream.origin_header()
-            };
         }
 
         let mut config = match entry.plan_requested_consumer(&requested, cx)? {
@@ -92,6 +86,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                     move |entry, request, counted, cx| {
                         entry.update_consumer(id, config, requested.action, counted, cx)?;
                         let info = entry.consumer_info(id, true, cx);
+                        let header = origin_header(entry, id, &requested.config);
                         changed(request, info, SyncTarget::Consumer(id), header)
                     },
                 );
@@ -151,6 +146,8 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                 not_created(&format!("{} > {} > {name}", entry.account, entry.name), &error, cx.out)
             })?;
             let id = entry.add_consumer(made, Handover::None, cx);
+            source_consumers::tell_epoch(entry, id);
+            let header = origin_header(entry, id, &requested.config);
             changed(request, entry.consumer_info(id, true, cx), SyncTarget::Creation(id), header)
         })
     }
@@ -235,6 +232,17 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let infos = online.into_iter().filter_map(|id| entry.consumer_info(id, false, cx));
         let assets = BTreeMap::from([("consumers", infos.collect())]);
         Ok(Some(request.response(List { page, assets, missing, offline })))
+    }
+}
+
+/// What the reply to a request for the consumer `id` tells a mirror or source of its origin.
+fn origin_header(entry: &mut StreamEntry, id: ConsumerId, requested: &ConsumerConfig) -> Vec<u8> {
+    if requested.sourcing {
+        source_consumers::tell_history(entry, id)
+    } else if requested.is_internal() {
+        entry.stream.identity_header()
+    } else {
+        Vec::new()
     }
 }
 
@@ -325,10 +333,9 @@ fn end_reset(
     });
     let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
 
-    // Not every mirror asks for the identity, but each must learn of a restore.
-    let is_wanted = headers::value(header, headers::STREAM_IDENTITY).is_some()
-        || entry.stream.restore_point().is_some();
-    let identity = if is_done && is_wanted { entry.stream.history_header() } else { Vec::new() };
+    let is_wanted = headers::value(header, headers::STREAM_IDENTITY).is_some();
+    let identity =
+        if is_done && is_wanted { source_consumers::tell_history(entry, id) } else { Vec::new() };
     let account = cx.settings.replies_in(&entry.account);
     let response = PendingReply::to_reset(account, reply.clone(), json).with_header(identity);
     match entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {

@@ -250,10 +250,13 @@ impl Shard {
             // Nothing says which consumers the messages of a former stream had.
             entry.sync.kept.through = entry.stream.last_sequence();
             entry.is_new = !is_replica && entry.stream.config().storage == StorageType::File;
-            entry.write_stream(cx, |entry, _| {
+            entry.write_stream(cx, |entry, cx| {
                 if !is_replica {
                     entry.stream.advise(Action::Create, now);
                     entry.stream.start(now);
+                }
+                if cx.settings.clustered.is_none() {
+                    entry.stream.keep_first_epoch();
                 }
             });
         }))

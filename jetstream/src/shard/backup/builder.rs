@@ -24,13 +24,13 @@ use crate::shard::accounts::usage::Claim;
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::entry::kept;
 use crate::shard::recovery::files::{Files, open_consumer};
+use crate::store::epochs::{EpochId, EpochRecord, Epochs};
 use crate::store::error::StoreResult;
 use crate::store::file::FileStore;
 use crate::store::memory::MemoryStore;
 use crate::store::source_positions::{ExportedPositions, MAX_IDENTITY_BYTES};
 use crate::store::{DiscardNewCheck, NewMessage, Store};
 use crate::stream::config::is_valid_asset_name;
-use crate::stream::sourcing::RestorePoint;
 use crate::types::{MessageTtl, StreamSequence};
 use crate::util::time::{DateTime, Timestamp};
 use parser::line::has_no_separator;
@@ -90,7 +90,6 @@ pub(super) struct Placed {
 pub(super) struct Contents {
     /// When the stream of the backup was created, if the backup says so; else when it was read.
     pub created: DateTime,
-    pub restore_point: RestorePoint,
     /// The last message that may look unneeded although nobody has acknowledged it.
     pub kept_through: StreamSequence,
     /// The stream has another configuration than it had before.
@@ -131,8 +130,8 @@ impl Filled {
 pub(super) struct StreamBuilder {
     filled: Filled,
     created: DateTime,
-    /// Whether `created` comes from the backup.
-    knows_creation: bool,
+    /// The backup's epochs. A tar and a backup of the Go server have none.
+    epochs: EpochRecord,
     is_updated: bool,
     /// Whether a malformed TTL fails the restore. The Go server takes a tar with one.
     checks_ttls: bool,
@@ -167,9 +166,17 @@ impl StreamBuilder {
         }
         builder.last = state.last_seq.into();
 
+        let created = state.created.filter(|it| !it.is_zero());
+        if let Some(epochs) = state.epochs {
+            builder.epochs = epochs;
+        } else if let Some(created) = created.filter(|_| plan.config.mirror.is_none()) {
+            builder.epochs.own = Epochs::of(EpochId::first(created.to_timestamp()));
+        }
+
         builder.sources = state.sources;
+        let configured = store.source_positions().export();
+        builder.epochs.sources.retain(|name, _| configured.contains_key(name));
         if let Some(sources) = &mut builder.sources {
-            let configured = store.source_positions().export();
             sources.retain(|name, _| configured.contains_key(name));
             if sources.values().flatten().any(|it| it.identity.len() > MAX_IDENTITY_BYTES) {
                 return Err(failed("error in state.json: invalid identity of a source"));
@@ -205,7 +212,6 @@ impl StreamBuilder {
         created: Option<DateTime>,
         now: Timestamp,
     ) -> Result<StreamBuilder, ApiError> {
-        let knows_creation = created.is_some_and(|it| !it.is_zero());
         let created = created.filter(|it| !it.is_zero()).unwrap_or_else(|| now.to_date_time());
         // `first_seq` may have been configured after messages were stored.
         let config = StreamConfig { first_seq: 0, ..plan.config.clone() };
@@ -220,7 +226,7 @@ impl StreamBuilder {
         Ok(StreamBuilder {
             filled: filled.map_err(|error| failed(format!("error adding stream: {error}")))?,
             created,
-            knows_creation,
+            epochs: EpochRecord::default(),
             is_updated: false,
             checks_ttls: true,
             next: StreamSequence::new(1),
@@ -430,11 +436,10 @@ impl StreamBuilder {
         }
 
         self.filled.store().import_source_positions(self.sources);
-        let former = self.knows_creation.then(|| self.created.to_timestamp());
-        let restore_point =
-            RestorePoint::of_store(self.filled.store(), former, now).map_err(failed)?;
-
         let state = self.filled.store().fast_state();
+        self.epochs.restored_through = Some(state.last_seq.get());
+        self.filled.store().set_epochs(Arc::new(self.epochs));
+
         let kept_through = match plan.config.retention {
             RetentionPolicy::Limits | RetentionPolicy::WorkQueue => StreamSequence::ZERO,
             RetentionPolicy::Interest => state.last_seq,
@@ -444,7 +449,6 @@ impl StreamBuilder {
             Filled::Files(mut store) => {
                 store.sync().map_err(failed)?;
                 store.stop(now).map_err(failed)?;
-                plan.files.save_restore_point(&plan.dir, &restore_point).map_err(failed)?;
                 kept::save_restored(plan.files.disk(), &plan.dir, kept_through).map_err(failed)?;
                 None
             }
@@ -455,7 +459,6 @@ impl StreamBuilder {
         let warnings = removals.map_or_else(Vec::new, |it| it.warnings);
         let contents = Contents {
             created,
-            restore_point,
             kept_through,
             is_updated,
             consumers,

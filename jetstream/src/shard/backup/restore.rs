@@ -522,7 +522,6 @@ impl Shard {
         let Placed { store, contents } = placed;
         let Contents {
             created,
-            restore_point,
             kept_through,
             is_updated,
             consumers,
@@ -557,7 +556,6 @@ impl Shard {
         drop(claim);
         let new = NewStream { account, config: config.clone(), created, is_replica: false };
         let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
-            entry.stream.set_restore_point(restore_point);
             entry.sync.kept.through = kept_through;
             entry.stream.advise(Action::Create, now);
             entry.suspend(cx);

@@ -198,7 +198,8 @@ impl StreamEntry {
         let is_durable = commit == Commit::Durable && !is_async && !is_replicated;
         // A flush runs on the shard, so a job takes its place if the flush would wait for syncs.
         let flush_waits = !is_replicated && self.stream.store().with(|store| store.flush_waits());
-        let syncs = in_files && (is_durable || flush_waits || !self.responses.is_empty());
+        let is_awaited = !self.responses.is_empty() || self.stream.has_unsaved_epochs();
+        let syncs = in_files && (is_durable || flush_waits || is_awaited);
 
         if syncs && self.sync.job != SyncJob::None {
             // A periodic sync is under way. Its end starts another one if that is needed.
@@ -240,8 +241,10 @@ impl StreamEntry {
     /// or if nothing waits for the sync and a steady flow brings the next one soon.
     fn start_needed_sync(&mut self, cx: &mut ShardContext<'_>) -> bool {
         let has_messages = self.stream.last_sequence() > self.stream.committed_sequence();
-        let is_awaited =
-            has_messages || self.stream.has_pending_replies() || !self.responses.is_empty();
+        let is_awaited = has_messages
+            || self.stream.has_pending_replies()
+            || !self.responses.is_empty()
+            || self.stream.has_unsaved_epochs();
         if !is_awaited && self.stream.flow_deadline().is_some() {
             return false;
         }

@@ -250,6 +250,7 @@ impl StreamEntry {
     ) -> Option<R> {
         let entry = self.consumers.get_mut(id)?;
         let interest = Listeners { out: cx.out, account: &self.account };
+        entry.consumer.follow_epoch(|| self.stream.announced_epoch());
         let result = f(entry, &mut turn(&mut self.stream, &interest, cx.now));
         self.pump_consumer(id, cx);
         Some(result)

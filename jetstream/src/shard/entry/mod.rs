@@ -11,7 +11,7 @@ mod notifications;
 mod readers;
 pub(crate) mod retention;
 pub(crate) mod slow_read;
-mod source_consumers;
+pub(super) mod source_consumers;
 mod state_writes;
 pub(crate) mod store_jobs;
 pub(super) mod stream_replica;

@@ -15,6 +15,19 @@ pub(super) fn follow_retention(entry: &mut StreamEntry, cx: &mut ShardContext<'_
     }
 }
 
+/// Returns the header with the stream's history, for the reply to the reader of the consumer `id`.
+pub(crate) fn tell_history(entry: &mut StreamEntry, id: ConsumerId) -> Vec<u8> {
+    tell_epoch(entry, id);
+    entry.stream.history_header()
+}
+
+/// Has a consumer mark no deliveries until the stream begins another epoch.
+pub(crate) fn tell_epoch(entry: &mut StreamEntry, id: ConsumerId) {
+    if let Some(told) = entry.consumers.get_mut(id) {
+        told.consumer.tell_epoch(entry.stream.announced_epoch());
+    }
+}
+
 /// Removes the direct consumers of a mirror or source, if it has just asked for the durable `id`.
 pub(super) fn remove_replaced(entry: &mut StreamEntry, id: ConsumerId, cx: &mut ShardContext<'_>) {
     let consumers = &entry.consumers;

@@ -365,6 +365,7 @@ impl StreamEntry {
         state: &ReplicatedState,
         cx: &mut ShardContext<'_>,
     ) -> Poll<StoreResult<()>> {
+        self.stream.expect_snapshot(state);
         let first = self.stream.state().first_seq.max(StreamSequence::new(1));
         let is_slow = (first < state.first || !state.deleted.is_empty()) && self.changes_slowly();
         let state = state.clone();

@@ -12,16 +12,15 @@ use crate::disk::{Durability, SharedDisk, shown_path, staging_path};
 use crate::guarantees::Commit;
 use crate::shard::assets::offline;
 use crate::shard::assets::offline::StoredConsumer;
-use crate::shard::{Host, Level, Secrets, Settings};
+use crate::shard::{Secrets, Settings};
 use crate::store::Store;
 use crate::store::age::AgeRule;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::encryption::{AssetKey, EncryptionError};
 use crate::store::file::record::NamedHash;
-use crate::store::file::{FileStore, FileStoreOptions, disk_error};
+use crate::store::file::{FileStore, FileStoreOptions};
 use crate::store::limits::{Limits, raises_age};
 use crate::store::memory::MemoryStore;
-use crate::stream::sourcing::RestorePoint;
 use crate::util::parallel::{ParallelFor, on_half};
 use crate::util::time::{DateTime, Timestamp};
 use std::io;
@@ -359,31 +358,6 @@ impl Files {
     ) -> Result<StreamMeta, Unusable> {
         let content = self.read_meta(account, dir, name, false)?;
         serde_json::from_slice(&content).map_err(|error| Unusable::Damaged(error.to_string()))
-    }
-
-    /// Durably records where the stream in `dir` was restored. A cluster has that in the stream's
-    /// assignment instead.
-    pub(crate) fn save_restore_point(&self, dir: &Path, point: &RestorePoint) -> io::Result<()> {
-        if self.settings.clustered.is_some() {
-            return Ok(());
-        }
-        let content = serde_json::to_vec(point)?;
-        self.disk.write_atomic(&paths::restore_point(dir), &content, Durability::Synced)
-    }
-
-    /// Where the stream in `dir` was restored, if it was. A damaged record is logged and ignored.
-    pub(crate) fn restore_point(
-        &self,
-        dir: &Path,
-        out: &mut dyn Host,
-    ) -> StoreResult<Option<RestorePoint>> {
-        let path = paths::restore_point(dir);
-        let file = self.disk.read_if_exists(&path).map_err(|it| disk_error("read", &path, &it))?;
-        let Some(file) = file else { return Ok(None) };
-        let point = serde_json::from_slice(&file).inspect_err(|error| {
-            out.log(Level::Warn, &format!("  Ignoring {}: {error}", path.display()));
-        });
-        Ok(point.ok())
     }
 
     /// The directories of a stream's consumers.

@@ -340,9 +340,8 @@ impl Shard {
         let store = opened
             .take_stream(account, &config)
             .unwrap_or_else(|| self.files.open_store(account, &config, meta.created, now));
-        let found = store.and_then(|store| Ok((store, self.files.restore_point(&path, out)?)));
-        let (mut store, restore_point) = match found {
-            Ok(found) => found,
+        let mut store = match store {
+            Ok(store) => store,
             Err(error) => {
                 let reason = format!("Error recreating stream {label}: {error}");
                 self.keep_offline(account, OfflineStream::failed(config, path, reason), out);
@@ -365,12 +364,7 @@ impl Shard {
         let ids = opened.take_ids(account, &config.name);
         let new =
             NewStream { account, config, created: meta.created.to_timestamp(), is_replica: false };
-        let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
-            if let Some(point) = restore_point {
-                entry.stream.set_restore_point(point);
-            }
-            entry.suspend(cx);
-        });
+        let id = self.add_stream(new, (store, ids), now, out, |entry, cx| entry.suspend(cx));
         if !consumers.is_empty() {
             let count = consumers.len();
             out.log(Level::Info, &format!("  Recovering {count} consumers for stream - {label}"));

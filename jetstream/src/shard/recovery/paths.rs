@@ -56,13 +56,9 @@ pub(crate) fn damaged_consumers(stream: &Path) -> PathBuf {
     stream.join("obs.bad")
 }
 
-/// The file that says where a stream was restored from a backup.
-pub(crate) fn restore_point(stream: &Path) -> PathBuf {
-    stream.join("restored.db")
-}
-
 /// Whether a server gives this name to an entry of a stream's directory.
 pub(crate) fn is_entry_of_stream(name: &str) -> bool {
+    // Only version 0.2 has written `restored.db`.
     let files = ["meta.inf", "meta.sum", "meta.key", "sources.db", "restored.db", "_test_"];
     let dirs = ["msgs", "__msgs__", "__new_msgs__", "obs", "obs.bad", "batches"];
     let name = name.trim_end_matches(".tmp");

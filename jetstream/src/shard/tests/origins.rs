@@ -257,8 +257,9 @@ fn only_sources_say_where_messages_come_from() {
     assert_eq!(server.messages("S"), 1);
 }
 
+/// Such a backup does not say which stream it was taken of.
 #[test]
-fn a_source_resumes_in_a_backup_of_the_go_server_also_after_a_power_loss() {
+fn a_source_starts_over_in_a_backup_of_the_go_server_also_after_a_power_loss() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "S"}));
     server.stream(json!({"name": "ALL", "sources": [{"name": "S"}]}));
@@ -277,7 +278,7 @@ fn a_source_resumes_in_a_backup_of_the_go_server_also_after_a_power_loss() {
     });
     server.publish("S", "new");
     server.seconds(30);
-    assert_eq!(server.messages("ALL"), 4);
+    assert_eq!(origins(&mut server, "ALL"), [1, 2, 3, 1, 2, 3]);
 }
 
 /// After a start, the time of the stream's last message stood in for that of the source's.

@@ -46,6 +46,23 @@ fn one_publish_to_each_of_100_streams_takes_one_sync() {
 }
 
 #[test]
+fn the_new_epochs_of_100_restarted_streams_share_the_sync_of_their_messages() {
+    let (mut bench, disk) = with_queue();
+    (0..100).for_each(|n| _ = bench.create(&format!("S{n}"), ""));
+    let publish = |bench: &mut Bench| {
+        (0..100).for_each(|n| bench.publish_in("$G", &format!("S{n}"), "acks", "", "x"));
+    };
+    syncs_of(&mut bench, &disk, publish);
+    let mut bench = after_power_loss(bench, &disk);
+    let [first, second] = [(); 2].map(|()| syncs_of(&mut bench, &disk, publish));
+    // The first commit of a process also begins a segment of the journal.
+    assert!(first <= 4 && second == 1, "{first} and {second} syncs");
+
+    drop(after_power_loss(bench, &disk));
+    assert_eq!(disk.file_paths().iter().filter(|path| path.ends_with("epochs.db")).count(), 100);
+}
+
+#[test]
 fn a_creation_takes_one_sync() {
     let (mut bench, disk) = with_queue();
     assert_eq!(syncs_of(&mut bench, &disk, |bench| _ = bench.create("S", "")), 1);

@@ -161,7 +161,12 @@ impl FileStore {
         let suspects = self.maintenance.suspects.clone();
         let frozen = FrozenBlocks { disk, blocks: blocks.collect(), are_kept, messages, suspects };
         let sources = self.sources.export();
-        Ok(Frozen { state: self.state_without_lists(), sources, messages: Box::new(frozen) })
+        Ok(Frozen {
+            state: self.state_without_lists(),
+            sources,
+            epochs: self.epochs.record.clone(),
+            messages: Box::new(frozen),
+        })
     }
 
     fn link_blocks(&self, place: &Path) -> std::io::Result<()> {

@@ -42,6 +42,7 @@ mod compaction;
 pub mod compression;
 mod counts;
 pub mod encryption;
+mod epochs;
 mod expiry;
 mod failure;
 mod files;
@@ -287,6 +288,7 @@ pub struct FileStore {
     sources: SourcePositions,
     /// The source positions have changed without a message to show it; the next sync writes them.
     sources_unsaved: bool,
+    epochs: epochs::EpochFile,
 
     failed: failure::Failure,
     /// The error of [`StoreEffect::LimitsOverdue`].

@@ -125,6 +125,7 @@ impl FileStore {
             compression: config.compression,
             sources: SourcePositions::of(&config),
             sources_unsaved: false,
+            epochs: Default::default(),
             config,
             created: options.created,
             random: options.random,
@@ -200,6 +201,7 @@ impl FileStore {
                     self.sync_found(&self.block_numbers()?)?;
                 }
                 if let Some(prior) = prior.filter(|it| self.may_lack_tombstones(it)) {
+                    self.epochs.is_outdated = true;
                     self.repeat_removals(&prior)?;
                 }
             }
@@ -599,6 +601,7 @@ impl FileStore {
         self.recover_timers(now)?;
         if !self.is_log {
             self.recover_sources()?;
+            self.recover_epochs()?;
         }
 
         let counted: u64 = self.subjects.values().map(|info| info.total).sum();

@@ -14,6 +14,7 @@ use crate::disk::{DiskJob, hide_dir};
 use crate::schedules::ScheduleEvent;
 use crate::store::age::{AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
+use crate::store::epochs::EpochRecord;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::limits::{Limits, raises_any};
@@ -436,6 +437,18 @@ impl Store for FileStore {
     fn import_source_positions(&mut self, positions: Option<ExportedPositions>) {
         self.sources.import(positions);
         self.sources_unsaved = !self.sources.is_empty() || self.sources.has_former();
+    }
+
+    fn epochs(&self) -> Option<Arc<EpochRecord>> {
+        self.epochs.record.clone()
+    }
+
+    fn set_epochs(&mut self, record: Arc<EpochRecord>) {
+        self.change_epochs(record);
+    }
+
+    fn has_unsaved_epochs(&self) -> bool {
+        self.awaits_epochs()
     }
 
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition) {

@@ -48,6 +48,7 @@ impl FileStore {
         let mut syncs =
             self.syncs.take_unsynced(&mut self.blocks, is_encrypted, &self.disk, &self.paths);
         self.save_sources(syncs.job_mut());
+        self.save_epochs(syncs.job_mut());
         self.save_schedules(syncs.job_mut());
         Ok(self.syncs.start(syncs, self.totals.last.seq, &self.index, &self.disk, &self.paths))
     }
@@ -98,6 +99,7 @@ impl FileStore {
     pub(super) fn has_unsynced(&self) -> bool {
         self.syncs.has_work()
             || self.sources_unsaved
+            || self.epochs.is_changed
             || self.blocks.back().is_some_and(|block| block.is_unsynced() || block.pending() > 0)
     }
 

@@ -23,6 +23,7 @@ use crate::disk::DiskJob;
 use crate::schedules::{ScheduleEvent, Schedules};
 use crate::store::age::{AgeExpiry, AgeRule, Expired};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
+use crate::store::epochs::EpochRecord;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
@@ -70,6 +71,7 @@ pub struct MemoryStore {
     last_time: Timestamp,
     consumers: u64,
     sources: SourcePositions,
+    epochs: Option<Arc<EpochRecord>>,
     /// Per-message expiry times, if the stream allows message TTLs.
     wheel: Option<TimeWheel>,
     schedules: Option<Schedules>,
@@ -125,6 +127,7 @@ impl MemoryStore {
             last_time: Timestamp::ZERO,
             consumers: 0,
             sources: SourcePositions::of(&config),
+            epochs: None,
             wheel: config.allow_msg_ttl.then(TimeWheel::new),
             schedules: config.allow_msg_schedules.then(Schedules::new),
             markers: MarkerProposals::new(),
@@ -759,6 +762,18 @@ impl Store for MemoryStore {
         self.sources.import(positions);
     }
 
+    fn epochs(&self) -> Option<Arc<EpochRecord>> {
+        self.epochs.clone()
+    }
+
+    fn set_epochs(&mut self, record: Arc<EpochRecord>) {
+        self.epochs = Some(record);
+    }
+
+    fn has_unsaved_epochs(&self) -> bool {
+        false
+    }
+
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition) {
         self.sources.set(index_name, position);
     }
@@ -842,7 +857,12 @@ impl Store for MemoryStore {
             self.slots.from(0).map(|(sequence, slot)| (sequence, slot.record.clone())).collect();
         crate::util::work_counter::count(records.len());
         let sources = self.sources.export();
-        Ok(Frozen { state, sources, messages: Box::new(FrozenRecords(records.into_iter())) })
+        Ok(Frozen {
+            state,
+            sources,
+            epochs: self.epochs.clone(),
+            messages: Box::new(FrozenRecords(records.into_iter())),
+        })
     }
 
     fn snapshot(&mut self, _request: SnapshotRequest) -> StoreResult<Snapshot> {

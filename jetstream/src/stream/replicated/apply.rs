@@ -311,6 +311,9 @@ impl Stream {
         }
 
         let is_from_go_leader = committed.verdict == Verdict::Open;
+        if is_from_go_leader {
+            self.forget_epochs();
+        }
         if let Some(replica) = &mut self.replica
             && replica.follows_go_leader != is_from_go_leader
         {

@@ -21,6 +21,7 @@ mod tail;
 use super::Stream;
 use crate::guarantees::ReadConsistency;
 use crate::store::age::{AgeRule, Expired};
+use crate::store::epochs::EpochRecord;
 use crate::store::error::StoreError;
 use crate::store::limits::Limits;
 use crate::store::source_positions::SourcePosition;
@@ -122,6 +123,8 @@ pub enum Change {
     Purge(StreamSequence),
     /// Enforce these limits, and remove the messages below this sequence, which have expired.
     Limits(Limits, StreamSequence),
+    /// Record the stream's epochs, and those of the sources that have changed.
+    Epochs(Box<EpochRecord>),
     /// Use up sequences that the origin of a mirror has no messages for.
     Gap {
         /// The first sequence of the gap.
@@ -224,6 +227,7 @@ impl Stream {
         let position = StreamSequence::new(self.config.first_seq).previous();
         self.replica = Some(Box::new(Replica { position, limits, ..Replica::default() }));
         self.store.with(|store| store.set_replicated(true));
+        self.epochs.follow_log();
         self.choose_expiry();
         self.stop_sourcing();
         self.atomic.clear();
@@ -282,9 +286,11 @@ impl Stream {
             replica.leader = Some(Box::new(Leader::new(latest, limits, charge, memory)));
 
             self.take_over_timers();
+            self.start_epoch(now);
             self.start_sourcing(now);
             self.resume_fast();
         } else {
+            self.epochs.follow_log();
             self.stop_sourcing();
             self.atomic.clear();
             self.fast.forget_pending();

@@ -10,6 +10,7 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
 use crate::intervention::Intervention;
 use crate::store::age::Expired;
+use crate::store::epochs::EpochRecord;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
@@ -550,6 +551,7 @@ impl Stream {
             StorePosition::At { timestamp, .. } => (timestamp, true),
             StorePosition::Next => (self.next_timestamp(now), false),
         };
+        self.record_epochs();
         let (mut in_flight, committed) = self.prepare(proposal, subject, timestamp);
         if let BatchMember::Fast(fast) = member {
             in_flight.fast = Some(Box::new(fast.clone()));
@@ -576,6 +578,7 @@ impl Stream {
             return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
         }
 
+        self.record_epochs();
         let timestamp = self.next_timestamp(now);
         let count = messages.len() as u64;
         for (sequence, (proposal, subject)) in (1..).zip(messages) {
@@ -744,12 +747,23 @@ impl Stream {
         Ok(())
     }
 
+    /// Proposes epochs. The caller goes on to propose a message or a gap.
+    pub(in crate::stream) fn propose_epochs(&mut self, changes: EpochRecord) {
+        if let Some(leader) = self.leader_mut() {
+            leader.proposals.push(Change::Epochs(Box::new(changes)));
+        }
+    }
+
     /// Proposes that a mirror uses up all sequences up to `last`.
     pub(in crate::stream) fn propose_gap(&mut self, last: StreamSequence) {
         let expected = self.expected_last();
         let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
         let count = last.get().saturating_sub(expected);
-        if let Some(leader) = self.leader_mut().filter(|_| count > 0) {
+        if count == 0 {
+            return;
+        }
+        self.record_epochs();
+        if let Some(leader) = self.leader_mut() {
             let gap = InFlight { end: last.get().saturating_add(failed), ..InFlight::default() };
             leader.push(gap, Change::Gap { first: expected + 1, count });
         }

@@ -83,7 +83,7 @@ impl Stream {
         let state = self.store.fast_state();
         self.config.retention == RetentionPolicy::Interest
             && state.messages > 0
-            && self.is_from_backup(state.first_time)
+            && self.is_from_backup(state.first_seq, state.first_time)
             && self.replica.as_ref().is_none_or(|replica| !replica.has_given_up_restored)
     }
 
@@ -202,7 +202,7 @@ impl Stream {
                 demand(next, &message.subject[..]);
             spent += cost;
             // Jobs and restored messages stay while no consumer takes them yet.
-            let is_restored = keeps_restored && self.is_from_backup(message.timestamp);
+            let is_restored = keeps_restored && self.is_from_backup(next, message.timestamp);
             let is_unwanted = is_interest && !is_taken && !is_restored;
             let is_consumed = if is_interest {
                 // Before any acknowledgement, a consumer has only skipped a restored message.

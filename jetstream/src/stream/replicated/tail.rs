@@ -137,7 +137,12 @@ impl Stream {
     pub fn cut_tail(&mut self, now: Timestamp) -> Result<(), NotApplied> {
         // A store that was restored or scaled up is older than its log, and may be the only copy.
         let is_log_empty = self.position() == StreamSequence::new(self.config.first_seq).previous();
-        if is_log_empty { Ok(()) } else { self.begin_purge(now) }
+        if is_log_empty {
+            return Ok(());
+        }
+        // The lost entries may have begun epochs. A gap follows, so no sequence is used again.
+        self.forget_epochs();
+        self.begin_purge(now)
     }
 
     /// The changes that store what the log lacks of `tail`, and then leave out `skipped` sequences.

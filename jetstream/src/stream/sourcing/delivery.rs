@@ -1,8 +1,10 @@
 //! Parses deliveries from an origin's consumer: the ack reply subject, and the header that records
 //! a stored message's source.
 
+use crate::headers;
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::source_positions::{SourcePosition, source_fields, usable_identity};
+use crate::stream::message::Inbound;
 use crate::stream::publish_headers::number;
 use crate::util::time::Timestamp;
 use smallvec::SmallVec;
@@ -20,6 +22,8 @@ pub(super) struct Delivery<'a> {
     pub(super) consumer: &'a [u8],
     /// How often the message was delivered.
     pub(super) deliveries: u64,
+    /// That number has a leading zero.
+    is_marked: bool,
     pub(super) stream_sequence: u64,
     pub(super) consumer_sequence: u64,
     /// When the origin stored the message.
@@ -50,6 +54,7 @@ impl<'a> Delivery<'a> {
             stream,
             consumer,
             deliveries: number(deliveries)?,
+            is_marked: *deliveries == b"01",
             stream_sequence: number(stream_sequence).filter(|it| *it <= MAX_SEQUENCE)?,
             consumer_sequence: number(consumer_sequence)?,
             timestamp: Timestamp::from_nanos(i64::try_from(number(time)?).ok()?),
@@ -61,6 +66,17 @@ impl<'a> Delivery<'a> {
 /// Whether a message is a heartbeat or flow control.
 pub(in crate::stream) fn is_control(header: &[u8], payload: &[u8]) -> bool {
     payload.is_empty() && header.starts_with(b"NATS/1.0 100 ")
+}
+
+/// Whether the origin has marked a message because the link has not been told of the origin's newest
+/// epoch; see [`Consumer::follow_epoch`](crate::consumer::Consumer::follow_epoch).
+pub(super) fn is_of_new_epoch(message: &Inbound) -> bool {
+    if is_control(&message.header, &message.payload) {
+        return headers::has_value(&message.header, headers::NEW_EPOCH);
+    }
+    // No other number has a leading zero, so most deliveries need not be parsed for this.
+    memchr::memmem::find(&message.reply, b".01.").is_some()
+        && Delivery::of_reply(&message.reply).is_some_and(|delivery| delivery.is_marked)
 }
 
 /// The value of `Nats-Stream-Source` for a message of the source with this index name. The identity
@@ -127,6 +143,7 @@ mod tests {
             stream: b"O",
             consumer: b"C",
             deliveries: 1,
+            is_marked: false,
             stream_sequence: 7,
             consumer_sequence: 5,
             timestamp: Timestamp::from_nanos(1_700_000_000_000_000_000),

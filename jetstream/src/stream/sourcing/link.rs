@@ -4,7 +4,6 @@
 //! receives. Whatever goes wrong leads back to waiting for the next attempt.
 
 use super::delivery::Delivery;
-use super::history::CLOCK_MARGIN;
 use super::names::index_name;
 use super::request::{Kind, MAX_TEXT_BYTES};
 use crate::api::error::{ApiError, ErrorKind};
@@ -12,7 +11,6 @@ use crate::config::{ConsumerConfig, StreamSource};
 use crate::store::former_sources::Predecessor;
 use crate::store::source_positions::SourcePosition;
 use crate::stream::message::SubscriptionId;
-use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
 use crate::util::text::shortened;
 use crate::util::time::Timestamp;
@@ -123,26 +121,22 @@ pub(super) struct Link {
     pub(super) next_sequence: u64,
     /// The origin's stream identity; empty while unknown.
     pub(super) identity: String,
-    /// The position in the former origin, from when it was recreated until it gives a consumer.
-    pub(super) former: Option<SourcePosition>,
+    /// The sequence in the former origin, from when it was recreated until it gives a consumer.
+    pub(super) former: Option<u64>,
     /// The removed sources that may have stored messages of this one.
     pub(super) predecessors: Vec<Predecessor>,
+    /// The origin has other messages after this sequence than the predecessors have stored.
+    pub(super) predecessors_end: Option<u64>,
     /// When the origin stored the message of `taken`, if this link has received it.
     pub(super) taken_time: Option<Timestamp>,
-    /// When this stream stored the message after which the link has resumed, at the earliest;
-    /// zero if unknown.
-    pub(super) resumed_time: Timestamp,
-    /// When this stream stored that message at the latest; zero if unknown.
-    pub(super) resumed_by: Timestamp,
+    /// The sequence that this stream has used or proposed for the last message of the source.
+    pub(super) proposed_through: u64,
     /// Messages of this source may have been stored and removed without a record of its position.
     pub(super) is_position_lost: bool,
     /// The stream had used no sequence when the link began, so no delivery can be a duplicate.
     pub(super) began_empty: bool,
     /// The search for the position has failed, and must be repeated before the origin is asked.
     pub(super) is_position_unread: bool,
-    /// The time of the origin's restore, and where the search for a later message of this source
-    /// goes on. The sequence is zero once the search has ended.
-    pub(super) search: Option<(Timestamp, StreamSequence)>,
     /// The origin's sequence at the last stall, and the silence that is tolerated since; see
     /// [`STALLED_AGAIN_AFTER`].
     stall: Option<(u64, Duration)>,
@@ -154,7 +148,7 @@ pub(super) struct Link {
     /// The first of the origin's sequences that a mirror has used for another message. While there
     /// is one, the mirror takes no deliveries.
     pub(super) conflict: Option<u64>,
-    /// The origin has said where its history starts, which a Go server does not.
+    /// The origin has named its newest epoch, which a Go server does not.
     pub(super) knows_history: bool,
     /// The origin's sequence after which the consumer has started; 0 if unknown.
     pub(super) consumer_start: u64,
@@ -200,13 +194,12 @@ impl Link {
             identity: String::new(),
             former: None,
             predecessors: Vec::new(),
+            predecessors_end: None,
             taken_time: None,
-            resumed_time: Timestamp::ZERO,
-            resumed_by: Timestamp::ZERO,
+            proposed_through: 0,
             is_position_lost: false,
             began_empty: false,
             is_position_unread: false,
-            search: None,
             stall: None,
             silent: None,
             unanswered: None,
@@ -310,14 +303,13 @@ impl Link {
     /// Whether a removed source has stored this message. A durable has its own record of that, and
     /// its origin would remove a message that is passed over by mistake.
     pub(super) fn was_copied_before(&self, delivery: &Delivery<'_>, subject: &[u8]) -> bool {
+        let sequence = delivery.stream_sequence;
         let has_copied = |former: &Predecessor| {
-            let SourcePosition { identity, stored, .. } = &former.position;
-            // A restored or emptied origin gives the same sequences to later messages.
-            former.covers(delivery.stream_sequence, subject)
-                && *identity == self.identity
-                && delivery.timestamp <= stored.saturating_add(CLOCK_MARGIN)
+            former.covers(sequence, subject) && former.position.identity == self.identity
         };
-        self.predecessors.iter().any(has_copied) && !self.is_durable()
+        self.predecessors.iter().any(has_copied)
+            && self.predecessors_end.is_none_or(|end| sequence <= end)
+            && !self.is_durable()
     }
 
     /// Waits for the next attempt; `jitter` is shorter than [`JITTER`].
@@ -334,23 +326,13 @@ impl Link {
         self.origin_sequence = position.sequence;
         self.taken = position.sequence;
         self.next_sequence = position.sequence.saturating_add(1);
-        self.resumed_time = position.stored;
-        if !position.stored.is_zero() {
-            self.resumed_by = position.stored;
-        }
-        self.search = None;
         self.identity = position.identity;
         self.is_position_lost = false;
     }
 
     /// Restarts from the beginning, because the origin was recreated.
     pub(super) fn start_anew(&mut self) {
-        let position = SourcePosition {
-            sequence: self.taken,
-            identity: self.identity.clone(),
-            stored: Timestamp::ZERO,
-        };
-        self.former.get_or_insert(position);
+        self.former.get_or_insert(self.taken);
         self.resume_after(SourcePosition::default());
         self.delivered = 0;
     }

@@ -4,8 +4,8 @@
 //! stream's driver holds the subscriptions: it is told which by [`StreamEffect::Subscribe`] and
 //! [`StreamEffect::Unsubscribe`], and hands what comes in to [`Stream::received`].
 
+mod comparison;
 mod delivery;
-mod history;
 mod info;
 mod link;
 mod mirror;
@@ -13,7 +13,6 @@ pub mod names;
 mod origin_gets;
 mod recovery;
 mod request;
-mod restore_point;
 mod setup;
 mod source;
 mod succession;
@@ -22,7 +21,6 @@ mod tests;
 
 pub use info::StreamSourceInfo;
 pub use origin_gets::Withdrawal;
-pub use restore_point::RestorePoint;
 
 use super::Stream;
 use super::apply::{BatchMember, StorePosition};
@@ -55,10 +53,10 @@ pub(super) struct Sourcing {
     /// The consumers that are still to be deleted, oldest first.
     retired: Vec<Retired>,
     next_subscription: u64,
-    /// For the mirrors and sources of which this stream is the origin.
-    restore_point: Option<Box<RestorePoint>>,
+    /// The subscriptions for deliveries that wait until the epochs of their origins are durable.
+    postponed: Vec<(SubscriptionId, Bytes)>,
     /// See [`Stream::set_emptied`].
-    emptied: Option<Timestamp>,
+    is_emptied: bool,
     /// When the last [`Withdrawal`] expires.
     withdrawn_until: Option<Timestamp>,
     /// When the leader that has made it makes the next one.
@@ -118,6 +116,24 @@ impl Sourcing {
 }
 
 impl Stream {
+    /// Records that this server has started without the messages that the stream had.
+    pub fn set_emptied(&mut self) {
+        self.sourcing.is_emptied = true;
+    }
+
+    /// Makes the postponed subscriptions that links still want, unless epochs wait for a sync.
+    #[inline]
+    pub(super) fn subscribe_when_saved(&mut self) {
+        if self.sourcing.postponed.is_empty() || self.has_unsaved_epochs() {
+            return;
+        }
+        for (id, subject) in std::mem::take(&mut self.sourcing.postponed) {
+            if self.sourcing.links.iter().any(|link| link.subscription() == Some(id)) {
+                self.outbox.push(StreamEffect::Subscribe { id, subject });
+            }
+        }
+    }
+
     /// Sets up the links and schedules their first attempts.
     pub(super) fn start_sourcing(&mut self, now: Timestamp) {
         self.stop_sourcing();
@@ -302,9 +318,6 @@ impl Stream {
                     self.recover_positions(vec![number]);
                     self.retry(number, now);
                 }
-                Phase::Waiting { .. } if link.search.is_some_and(|(_, next)| !next.is_zero()) => {
-                    self.continue_search(number, now);
-                }
                 Phase::Waiting { .. } => self.ask(number, now),
                 Phase::Asking { until, .. } if now < until => self.repeat_request(number, now),
                 Phase::Asking { requested: Some(_), .. } => self.ask(number, now),
@@ -366,6 +379,10 @@ impl Stream {
     fn delivered(&mut self, number: usize, message: Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         link.last_seen = Some(now);
+        if delivery::is_of_new_epoch(&message) {
+            link.next_sequence = link.origin_sequence.saturating_add(1);
+            return self.retry(number, now);
+        }
         if is_control(&message.header, &message.payload) {
             self.control(number, &message, now);
             return;

@@ -6,18 +6,14 @@ use super::names::old_origin_name;
 use crate::config::StreamSource;
 use crate::headers;
 use crate::store::Lookup;
-use crate::store::error::{StoreError, StoreResult};
+use crate::store::epochs::EpochRecord;
+use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
-use crate::store::read_budget::{ALLOWANCE, quickly};
 use crate::store::source_positions::{SourcePosition, SourcePositions};
 use crate::stream::Stream;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
-use std::task::Poll;
 use sublist::transform::transform_untokenize;
-
-/// The most messages that one call of [`has_sourced_since`] looks at.
-pub(super) const MAX_SEARCHED_PER_TURN: usize = 1_024;
 
 /// The subjects under which messages of a source may be stored.
 fn stored_subjects(source: &StreamSource) -> Vec<Vec<u8>> {
@@ -67,55 +63,11 @@ fn is_of_link(from: &StoredFrom, link: &Link) -> bool {
     }
 }
 
-/// Whether the stream's creation or a stored message proves that the source of link `number` has
-/// reached its position at `time` or later. Searches backwards from `next`, which it moves, and is
-/// pending after a turn's work or one slow read.
-pub(super) fn has_sourced_since(
-    stream: &mut Stream,
-    number: usize,
-    time: Timestamp,
-    next: &mut StreamSequence,
-) -> StoreResult<Poll<bool>> {
-    // A restored stream may be younger than its positions.
-    let state = stream.store.fast_state();
-    let is_restored = stream.restore_point().is_some()
-        || (state.messages > 0 && stream.is_from_backup(state.first_time));
-    if !is_restored && stream.created() > time {
-        return Ok(Poll::Ready(true));
-    }
-
-    let link = stream.sourcing.link(number).filter(|_| !next.is_zero());
-    let Some(link) = link else { return Ok(Poll::Ready(false)) };
-    let known = stream.store.peek(|store| store.source_positions());
-    let mut filter = stream.filter_for(&[number]);
-    let mut allowance = ALLOWANCE;
-    for _ in 0..MAX_SEARCHED_PER_TURN {
-        let start = *next;
-        let quick = stream
-            .store
-            .with(|store| quickly(store, &mut allowance, |it| it.load_previous(&filter, start)));
-        let is_slow = quick.is_none();
-        if is_slow && !filter.is_all() {
-            // With a filter, one lookup may load any number of blocks.
-            filter = SubjectFilter::All;
-            continue;
-        }
-        let found = quick
-            .unwrap_or_else(|| stream.store.with(|store| store.load_previous(&filter, start)))?
-            .found();
-        let Some(message) = found.filter(|it| it.timestamp() >= time) else {
-            return Ok(Poll::Ready(false));
-        };
-        *next = message.sequence().previous();
-
-        if stored_from(message.header(), &known).is_some_and(|(from, _)| is_of_link(&from, link)) {
-            return Ok(Poll::Ready(true));
-        }
-        if is_slow {
-            break;
-        }
-    }
-    Ok(Poll::Pending)
+/// Resumes a link after its stored position, or where the link has gone back to since.
+fn resume(link: &mut Link, stored: &SourcePosition, epochs: &EpochRecord) {
+    let source = epochs.sources.get(&link.index_name);
+    let sequence = source.map_or(stored.sequence, |source| source.resumes_after(stored));
+    link.resume_after(SourcePosition { sequence, ..stored.clone() });
 }
 
 impl Stream {
@@ -127,16 +79,13 @@ impl Stream {
         }
 
         let known = self.store.peek(|store| store.source_positions());
-        // This dates a position without a time, before other sources and publishers move it on.
-        let last_time = self.store.fast_state().last_time;
         wanted.retain(|number| {
             let Some(link) = self.sourcing.link_mut(*number) else { return false };
-            link.resumed_by = last_time;
             link.is_position_unread = false;
             link.predecessors = known.predecessors(&link.source);
             link.is_position_lost = known.is_lost(&link.index_name);
             let Some(position) = known.get(&link.index_name) else { return true };
-            link.resume_after(position.clone());
+            resume(link, position, self.epochs.record());
             false
         });
 
@@ -175,7 +124,7 @@ impl Stream {
                 let Some(link) = self.sourcing.link_mut(*number) else { return false };
                 let is_from = is_of_link(&from, link);
                 if is_from {
-                    link.resume_after(position.clone());
+                    resume(link, &position, self.epochs.record());
                     self.store.with(|store| {
                         store.set_source_position(&link.index_name, position.clone())
                     });

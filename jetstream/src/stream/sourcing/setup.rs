@@ -1,7 +1,5 @@
 //! Requesting a consumer from an origin, and handling the response.
 
-use super::RestorePoint;
-use super::history::HistoryStart;
 use super::link::{Level, Phase, REPEAT_INTERVAL, REPLY_TIMEOUT, RESET_TIMEOUT};
 use super::request::{self, CreateResponse, Kind, MAX_TEXT_BYTES};
 use crate::api::error::{ApiError, ErrorKind};
@@ -9,8 +7,10 @@ use crate::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::consumer::config::request::set_earlier_start;
 use crate::headers;
 use crate::store::PurgeRequest;
+use crate::store::epochs::EpochId;
 use crate::store::source_positions::usable_identity;
 use crate::stream::Stream;
+use crate::stream::epochs::OriginHistory;
 use crate::stream::message::{Inbound, Outbound, StreamEffect};
 use crate::types::{StreamSequence, StreamState};
 use crate::util::text::shortened;
@@ -151,7 +151,7 @@ impl Stream {
         request::set_filters(&mut config, source);
 
         // The ack floor of a durable counts the messages that this stream has lost.
-        let refills = link.began_empty && self.sourcing.emptied.is_some();
+        let refills = link.began_empty && self.sourcing.is_emptied;
         let mut start_sequence = 0;
         let mut start_time = None;
         match link.kind {
@@ -252,32 +252,20 @@ impl Stream {
         let Some(link) = self.sourcing.link_mut(number) else { return false };
         let identity = usable_identity(headers::value(header, headers::STREAM_IDENTITY));
         let was_known = !identity.is_empty() && !link.identity.is_empty();
-        if was_known && link.identity.as_bytes() != identity {
+        if link.kind == Kind::Source && was_known && link.identity.as_bytes() != identity {
             link.start_anew();
         }
         link.identity = String::from_utf8_lossy(identity).into_owned();
 
-        let start = HistoryStart::of_header(header);
-        let point = RestorePoint::of_header(header);
-        link.knows_history = start.is_some() && point.as_ref().is_none_or(RestorePoint::has_end);
+        let origin = OriginHistory::of_header(header);
+        link.knows_history =
+            origin.as_ref().is_some_and(|it| it.epochs.newest() != EpochId::UNKNOWN);
         let asks_again = match link.kind {
-            Kind::Source => {
-                start.is_some_and(|it| self.resume_emptied(number, &it))
-                    || point.is_some_and(|it| self.resume_restored(number, &it))
-            }
-            Kind::Mirror => self.check_mirror(number, start.as_ref(), point.as_ref(), now),
+            Kind::Source => self.check_source(number, origin.as_ref()),
+            Kind::Mirror => self.check_mirror(number, origin.as_ref(), now),
         };
-
-        let Some(link) = self.sourcing.link_mut(number) else { return false };
-        let is_recreated = link.former.take().is_some();
-        let origin = crate::quote::quote(&link.source.name);
-        let stream = format!("'{} > {}'", self.context.account, self.config.name);
         if asks_again {
             self.retry(number, now);
-        } else if is_recreated {
-            self.warn(format!(
-                "JetStream source stream {origin} for stream {stream} was recreated, resetting source state"
-            ));
         }
         !asks_again
     }
@@ -380,8 +368,7 @@ impl Stream {
         }
 
         let deliveries = self.sourcing.subscription();
-        let subject = Bytes::from(deliver_subject);
-        self.outbox.push(StreamEffect::Subscribe { id: deliveries, subject });
+        self.sourcing.postponed.push((deliveries, Bytes::from(deliver_subject)));
         let Some(link) = self.sourcing.link_mut(number) else { return };
         link.connected(deliveries, name, config.is_durable(), now);
         link.consumer_start = start;
@@ -389,6 +376,7 @@ impl Stream {
             Kind::Mirror => start.max(last),
             Kind::Source => start.max(link.origin_sequence),
         };
+        self.subscribe_when_saved();
         self.consumer_confirmed(number, config.is_durable().then_some(start), now);
     }
 

@@ -100,7 +100,12 @@ impl Stream {
                 self.retry(number, now);
             }
             Published::Failed(_) => self.disconnect(number),
-            _ => {}
+            _ => {
+                let last = self.expected_last();
+                if let Some(link) = self.sourcing.link_mut(number) {
+                    link.proposed_through = last;
+                }
+            }
         }
     }
 }

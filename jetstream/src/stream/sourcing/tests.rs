@@ -5,7 +5,6 @@ use crate::config::{
 };
 use crate::store::StoreEffect;
 use crate::store::error::StoreError;
-use crate::store::source_positions::SourcePosition;
 use crate::stream::tests::{Bench, START, config, header, seconds, sequence};
 use crate::stream::{Published, StreamContext};
 use std::time::Duration;
@@ -1002,60 +1001,6 @@ fn flow_control_replies_that_do_not_arrive_are_reported_once() {
     assert_eq!(code(&bench), None);
 }
 
-/// After an upgrade, a source repeated everything since a restore of its origin, however old.
-#[test]
-fn a_position_without_a_time_goes_back_only_if_it_may_be_from_before_the_restore() {
-    for (restored, is_removed, goes_back) in
-        [(-5, true, false), (1, false, false), (1, true, true), (5, false, true)]
-    {
-        let mut bench = Bench::new(sourcing(vec![origin("O")]));
-        let asked = request(&mut bench);
-        let deliveries = connect(&mut bench, &asked, 0);
-        bench.wait(Duration::from_secs(2));
-        deliver(&mut bench, deliveries, "a", 1, 1, &[]);
-        if is_removed {
-            bench.stream.store.with(|store| store.remove(sequence(1))).expect("stored");
-        }
-        bench.stream.sourcing.link_mut(0).expect("a source").taken_time = None;
-
-        let time = Timestamp::from_nanos(START.nanos() + restored * 1_000_000_000);
-        let point = serde_json::json!({ "last_seq": 0, "time": time });
-        let point: RestorePoint = serde_json::from_value(point).expect("a restore point");
-        assert_eq!(bench.stream.resume_restored(0, &point), goes_back, "{restored} {is_removed}");
-    }
-}
-
-/// One turn read every message that the stream had stored since the restore of an origin.
-#[test]
-fn the_search_for_the_time_of_a_position_takes_turns() {
-    for is_removed in [false, true] {
-        let mut bench = Bench::new(StreamConfig { sources: vec![origin("O")], ..config(&["own"]) });
-        let asked = request(&mut bench);
-        let deliveries = connect(&mut bench, &asked, 0);
-        bench.wait(Duration::from_secs(2));
-        deliver(&mut bench, deliveries, "a", 1, 1, &[]);
-        for _ in 0..=2 * recovery::MAX_SEARCHED_PER_TURN {
-            bench.put("own");
-        }
-        if is_removed {
-            bench.stream.store.with(|store| store.remove(sequence(1))).expect("stored");
-        }
-        bench.stream.sourcing.link_mut(0).expect("a source").taken_time = None;
-        let taken = |bench: &Bench| bench.stream.sourcing.link(0).expect("a source").taken;
-
-        let time = START.saturating_add(Duration::from_secs(1));
-        let point = serde_json::json!({ "last_seq": 0, "time": time });
-        let point: RestorePoint = serde_json::from_value(point).expect("a restore point");
-        assert!(bench.stream.resume_restored(0, &point));
-        assert_eq!(taken(&bench), 1);
-
-        bench.stream.retry(0, bench.now);
-        assert_eq!(requests(&mut bench, Duration::from_secs(1)).len(), 1);
-        assert_eq!(bench.stream.resume_restored(0, &point), is_removed);
-        assert_eq!(taken(&bench), u64::from(!is_removed));
-    }
-}
-
 /// Answers a request with a durable consumer that starts after `start`.
 fn offer_durable(
     bench: &mut Bench,
@@ -1175,47 +1120,85 @@ fn a_durable_consumer_that_starts_again_is_asked_for_again() {
     }
 }
 
-/// What an origin says that has started without its messages at `time`.
-fn emptied_at(time: Timestamp, sequence: u64, may_lag: bool) -> String {
-    serde_json::json!({ "sequence": sequence, "time": time, "emptied": time, "may_lag": may_lag })
+/// What an origin says that has these epochs, and messages from `first` to `last`.
+fn history(epochs: &str, (first, last): (u64, u64), is_writer: bool) -> String {
+    serde_json::json!({ "epochs": epochs, "first": first, "last": last, "is_writer": is_writer })
         .to_string()
+}
+
+/// Like [`asking_again`], with message 1 in epoch `a` and the others in epoch `b`.
+fn asking_again_in_epoch(config: StreamConfig) -> (Bench, Request) {
+    let mut bench = Bench::new(config);
+    let asked = request(&mut bench);
+    let told = history("a:1,b:2", (1, 3), true);
+    let fields = [(headers::STREAM_EPOCHS, told.as_str())];
+    let on = offer_durable(&mut bench, &asked, 0, &fields).expect("a subscription");
+    for number in 1..=3 {
+        deliver(&mut bench, on, "foo", number, number, &[]);
+    }
+    let asked = requests(&mut bench, seconds(4)).remove(0);
+    (bench, asked)
 }
 
 #[test]
 fn a_copy_goes_back_only_if_its_origin_has_used_its_sequences_again() {
-    let [before, after] = [START.saturating_sub(seconds(9)), START.saturating_add(seconds(2))];
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
-        for (start, asks_for) in [
-            (emptied_at(before, 1, false), None),
-            (emptied_at(after, 4, false), None),
-            (emptied_at(after, 1, true), Some(4)),
-            (emptied_at(after, 1, false), Some(1)),
+        for (told, asks_for) in [
+            // A restart, a replica that lags, and an origin that has forgotten the epoch.
+            (history("a:1,b:2,c:4", (1, 3), true), None),
+            (history("a:1,b:2", (1, 2), false), None),
+            (history("c:7", (1, 9), true), None),
+            // No message is left that the copy could miss.
+            (history("c:1", (4, 9), true), None),
+            // A replica that cannot tell yet.
+            (history("a:1", (1, 1), false), Some(4)),
+            (history("", (1, 0), false), Some(4)),
+            // Older states, and an emptied origin.
+            (history("a:1,b:2,c:3", (1, 9), true), Some(3)),
+            (history("a:1,c:2", (1, 1), false), Some(2)),
+            (history("c:3", (1, 9), true), Some(3)),
+            (history("c:1", (1, 0), true), Some(1)),
         ] {
-            let (mut bench, asked) = asking_again(config.clone());
-            offer_durable(&mut bench, &asked, 3, &[(headers::STREAM_START, start.as_str())]);
+            let (mut bench, asked) = asking_again_in_epoch(config.clone());
+            offer_durable(&mut bench, &asked, 3, &[(headers::STREAM_EPOCHS, told.as_str())]);
             let next = requests(&mut bench, seconds(3)).pop();
             let next = next.map(|it| it.config()["opt_start_seq"].as_u64().unwrap_or(1));
-            assert_eq!(next, asks_for, "{start}");
+            assert_eq!(next, asks_for, "{told}");
         }
     }
 }
 
 #[test]
 fn a_mirror_stops_until_its_origin_begins_after_its_last_sequence() {
-    let (mut bench, mut asked) = asking_again(mirror(origin("O")));
-    let time = START.saturating_add(seconds(2));
-    for (first, wait, has_error) in [(1, 3, true), (3, 13, true), (4, 3, false)] {
-        let start = emptied_at(time, first, false);
-        let fields = [(headers::STREAM_START, start.as_str())];
+    let (mut bench, mut asked) = asking_again_in_epoch(mirror(origin("O")));
+    for (first, wait, asks_for) in [(1, 3, 1), (3, 13, 1), (4, 3, 4)] {
+        let told = history("c:1", (first, 5), true);
+        let fields = [(headers::STREAM_EPOCHS, told.as_str())];
         assert_eq!(offer_durable(&mut bench, &asked, 0, &fields), None);
         let info = bench.stream.mirror_info(bench.now).expect("a mirror");
-        assert_eq!(info.error.is_some(), has_error, "{first}");
+        assert_eq!(info.error.is_some(), first < 4, "{first}");
         asked = requests(&mut bench, seconds(wait)).remove(0);
-        assert_eq!(asked.config()["opt_start_seq"], first);
+        assert_eq!(asked.config()["opt_start_seq"], asks_for);
     }
-    let start = emptied_at(time, 4, false);
-    let fields = [(headers::STREAM_START, start.as_str())];
+    let told = history("c:1", (4, 5), true);
+    let fields = [(headers::STREAM_EPOCHS, told.as_str())];
     assert!(offer_durable(&mut bench, &asked, 3, &fields).is_some());
+}
+
+#[test]
+fn a_copy_neither_stores_nor_acknowledges_after_the_mark_of_a_new_epoch() {
+    let flow_control = b"NATS/1.0 100 FlowControl Request\r\nNats-New-Epoch: true\r\n\r\n";
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        for (reply, header) in
+            [("$JS.ACK.O.C.01.4.1.1.0", &b""[..]), ("$JS.FC.O.C.x", flow_control)]
+        {
+            let (mut bench, asked) = asking_again(config.clone());
+            let on = offer_durable(&mut bench, &asked, 3, &[]).expect("a subscription");
+            let effects = receive(&mut bench, on, "foo", reply, header, "");
+            assert_eq!(effects, [StreamEffect::Unsubscribe { id: on }]);
+            assert!(is_waiting(&bench) && bench.held().len() == 3, "{reply}");
+        }
+    }
 }
 
 /// A Go server does not say that it has lost its messages.
@@ -1266,32 +1249,6 @@ fn a_refused_message_shows_in_the_info_until_the_copy_is_past_it() {
         assert!(shown(&bench).is_some_and(|it| it.starts_with("cannot store message 1: ")));
         deliver(&mut bench, on, "foo", 2, 1, &[]);
         assert_eq!(shown(&bench), None);
-    }
-}
-
-#[test]
-fn a_restarted_source_dates_its_position_by_its_own_clock() {
-    let at = |time| START.saturating_add(seconds(time));
-    for is_dated in [true, false] {
-        // In the last two, the origin has got messages back from its peers or its own origin.
-        for (first, emptied, starts_over) in
-            [(0, 0, false), (1, 1, true), (1, 4, false), (3, 4, true)]
-        {
-            let (mut bench, _) =
-                asking_again(StreamConfig { sources: vec![origin("O")], ..config(&["own"]) });
-            if !is_dated {
-                let position = SourcePosition { sequence: 2, ..SourcePosition::default() };
-                bench.stream.store.with(|store| store.set_source_position("O > >", position));
-            }
-            bench.stream.start(bench.now);
-            bench.put("own");
-
-            let start = serde_json::json!({
-                "sequence": 1, "time": at(first), "emptied": at(emptied), "may_lag": false
-            });
-            let start: history::HistoryStart = serde_json::from_value(start).expect("a start");
-            assert_eq!(bench.stream.resume_emptied(0, &start), starts_over, "{is_dated} {start:?}");
-        }
     }
 }
 

@@ -211,7 +211,9 @@ fn without_hash(text: &str) -> &str {
 /// Takes the time out of a text that quotes the subject of an acknowledgement.
 fn without_nanoseconds(text: &str) -> String {
     let is_time = |token: &str| token.len() == 19 && token.parse::<u64>().is_ok();
-    text.split('.').filter(|token| !is_time(token)).collect::<Vec<_>>().join(".")
+    // After a restart, a consumer for mirrors and sources writes its delivery count like this.
+    let tokens = text.split('.').map(|token| if token == "01" { "1" } else { token });
+    tokens.filter(|token| !is_time(token)).collect::<Vec<_>>().join(".")
 }
 
 fn is_clock_time(text: &str) -> bool {

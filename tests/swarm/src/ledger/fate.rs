@@ -192,7 +192,12 @@ impl<'a> Judge<'a> {
             Some("a worker may have taken the job from the copy")
         } else if self.may_be_refusing(copy) {
             Some(MAY_BE_FULL)
-        } else if self.ledger.has_rewound(origin) && stream.configs.ever(|rules| rules.is_mirror) {
+        } else if self.ledger.has_rewound(origin)
+            && stream.configs.ever(|rules| rules.is_mirror)
+            && (stream.configs.ever(|rules| !rules.is_mirror)
+                || !self.survey.streams[copy].connected_origins.contains(origin))
+        {
+            // A mirror that shows no error has not stopped.
             Some("the mirror may have stopped")
         } else {
             None
@@ -370,10 +375,15 @@ impl<'a> Judge<'a> {
         {
             return Err(obstacle);
         }
-        if self.ledger.streams[&origin.name].is_doubted(message.sent) {
+        let source = &self.ledger.streams[&origin.name];
+        let is_offered = self.sequence_in(&origin.name, id).is_some();
+        // An older state may bring back a message that was removed before the copy came to it.
+        let may_return =
+            ["restore", "older directory"].iter().any(|it| source.lifetime.events.contains(it));
+        if source.is_doubted(message.sent) && (!is_offered || may_return) {
             return Err("its origin may have lost it");
         }
-        if self.sequence_in(&origin.name, id).is_some() {
+        if is_offered {
             return Ok(());
         }
 

@@ -147,7 +147,10 @@ impl Removals {
                 Removals::of_limits(*limits).max(Removals::Oldest)
             }
             StreamOp::LossNotice => Removals::Any,
-            StreamOp::Delete(_) | StreamOp::Marker(_) | StreamOp::Gap { .. } => Removals::None,
+            StreamOp::Delete(_)
+            | StreamOp::Marker(_)
+            | StreamOp::Epochs(_)
+            | StreamOp::Gap { .. } => Removals::None,
         }
     }
 }

@@ -405,6 +405,10 @@ impl StreamReplica {
                 self.loss.open(cx.time);
                 self.update_status(cx);
             }),
+            Ok(StreamOp::Epochs(changes)) => {
+                replica.apply_epochs(&changes);
+                Ok(())
+            }
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
             Ok(StreamOp::Delete(delete)) => {
                 let sequence = StreamSequence::new(delete.sequence);

@@ -56,6 +56,8 @@ const MAX_REQUESTED: usize = 32;
 /// JSON. The messages that showed them may be removed. They may be ahead of that entry, but cover
 /// only committed messages, which the replica applies before it leads.
 pub(crate) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
+/// The header of a catch-up's last entry with the sender's epochs, as JSON.
+pub(crate) const EPOCHS: &str = "Nats-Epochs";
 /// The header of a catch-up's last entry with the sender's commit index. The sender's store lacks
 /// the messages that entries up to there have replaced, so the replica must not be read before it
 /// has applied those.
@@ -136,8 +138,9 @@ impl CatchUp {
     }
 
     /// The leader's positions in its sources, if the next message, which decodes to `op`, ends the
-    /// catch-up of a stream that has sources here or on the leader.
-    fn positions_to_save(&self, op: &StreamOp, replica: &Stream) -> Option<Repairs> {
+    /// catch-up of a stream that has sources here or on the leader. The replica takes over the
+    /// leader's epochs at that point, and the job of the positions saves both.
+    fn positions_to_save(&self, op: &StreamOp, replica: &mut Stream) -> Option<Repairs> {
         let end = match op {
             StreamOp::Message(committed) => committed.after,
             StreamOp::Gap { first, count } => first.saturating_add(*count).saturating_sub(1),
@@ -146,11 +149,16 @@ impl CatchUp {
         if end < self.last.get() || self.has_positions || self.repair.is_some() {
             return None;
         }
-        let json = headers::value(&self.messages.front()?.header, SOURCE_POSITIONS);
+        let header = &self.messages.front()?.header;
+        let epochs = headers::value(header, EPOCHS).and_then(|it| serde_json::from_slice(it).ok());
+        let has_new_epochs = replica.import_epochs(epochs);
+
+        let json = headers::value(header, SOURCE_POSITIONS);
         let sent: Option<ExportedPositions> = json.and_then(|it| serde_json::from_slice(it).ok());
         let has_sources =
             !replica.config().sources.is_empty() || sent.as_ref().is_some_and(|it| !it.is_empty());
-        has_sources.then(|| Repairs { positions: Some(sent), ..Repairs::default() })
+        (has_sources || has_new_epochs)
+            .then(|| Repairs { positions: Some(sent), ..Repairs::default() })
     }
 }
 
@@ -167,7 +175,7 @@ pub(crate) struct SyncRequest {
     /// Our extension: the group's name, in a request to a follower.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub group: String,
-    /// Our extension: the replica asks for [`SOURCE_POSITIONS`] and [`COMMIT_INDEX`].
+    /// Our extension: the replica asks for [`SOURCE_POSITIONS`], [`EPOCHS`] and [`COMMIT_INDEX`].
     #[serde(default)]
     pub state_headers: bool,
     /// Our extension: the replica asks for [`REMOVED_IDS`], which a repair never does.
@@ -437,7 +445,7 @@ impl StreamReplica {
                 }
             }
 
-            if let Some((op, replica)) = op.as_ref().ok().zip(cx.engine.stream(self.stream))
+            if let Some((op, replica)) = op.as_ref().ok().zip(cx.engine.replica(self.stream))
                 && let Some(positions) = catch_up.positions_to_save(op, replica)
             {
                 cx.with_stream(self.stream, StreamEntry::end_applying);

@@ -297,7 +297,7 @@ impl StreamReplica {
     pub(crate) fn record_lost_source(&mut self, source: PeerId, cx: &mut ClusterContext<'_>) {
         self.lost_source = Some(source);
         if let Some(stream) = cx.engine.replica(self.stream) {
-            stream.set_emptied(cx.now);
+            stream.set_emptied();
         }
     }
 
