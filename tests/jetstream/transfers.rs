@@ -77,12 +77,13 @@ fn a_stream_moves_to_another_server() {
     let restored = restore(&mut wire, "S", &archive);
     assert_eq!(restored["state"]["messages"], 500, "{restored}");
     let after = api(&mut wire, "STREAM.INFO.S", "");
-    assert_eq!((&after["state"], &after["created"]), (&before["state"], &before["created"]));
+    assert_eq!(after["state"], before["state"]);
+    assert_ne!(after["created"], before["created"]);
     assert_eq!(api(&mut wire, "CONSUMER.INFO.S.c", "")["num_pending"], 500);
     assert_eq!(request(&mut wire, "S", "x"), r#"{"stream":"S","seq":501}"#);
 }
 
-/// The Go server gives a restored stream a new identity, so its sources copy every message again.
+/// A restored stream has a new identity, so a source on a Go server copies every message again.
 #[test]
 fn a_source_does_not_copy_a_restored_origin_again() {
     let store = tempfile::tempdir().expect("a directory");

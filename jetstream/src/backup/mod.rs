@@ -5,9 +5,9 @@
 //! backup that arrives in chunks. Neither depends on the storage type, so a file stream can be
 //! restored as a memory stream. [`TarReader`] decodes the format of earlier versions.
 //!
-//! We add fields that the Go server ignores: the creation times of the stream and its consumers. A
-//! restored stream thus keeps its identity for streams that source it. With the positions in its
-//! own sources, it resumes those where they were.
+//! We add fields that the Go server ignores: the creation times of the stream and its consumers, and
+//! the stream's epochs, which tell its copies where to resume. With the positions in its own
+//! sources, a restored stream resumes those where they were.
 
 mod entry;
 mod manifest;

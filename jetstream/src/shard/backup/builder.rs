@@ -88,7 +88,7 @@ pub(super) struct Placed {
 
 /// What a restored stream has besides its store.
 pub(super) struct Contents {
-    /// When the stream of the backup was created, if the backup says so; else when it was read.
+    /// When the restore began.
     pub created: DateTime,
     /// The last message that may look unneeded although nobody has acknowledged it.
     pub kept_through: StreamSequence,
@@ -157,7 +157,7 @@ impl StreamBuilder {
         state: BackupState,
         now: Timestamp,
     ) -> Result<StreamBuilder, ApiError> {
-        let mut builder = StreamBuilder::new(plan, state.created, now)?;
+        let mut builder = StreamBuilder::new(plan, now)?;
         let store = builder.filled.store();
         if state.first_seq > 1 {
             builder.next = state.first_seq.into();
@@ -194,7 +194,7 @@ impl StreamBuilder {
         if meta.config.name != plan.config.name {
             return Err(failed("stream names do not match"));
         }
-        let mut builder = StreamBuilder::new(plan, Some(meta.created), now)?;
+        let mut builder = StreamBuilder::new(plan, now)?;
         builder.is_updated = meta.config != plan.config;
         builder.checks_ttls = false;
 
@@ -207,12 +207,9 @@ impl StreamBuilder {
         Ok(builder)
     }
 
-    fn new(
-        plan: &Plan,
-        created: Option<DateTime>,
-        now: Timestamp,
-    ) -> Result<StreamBuilder, ApiError> {
-        let created = created.filter(|it| !it.is_zero()).unwrap_or_else(|| now.to_date_time());
+    fn new(plan: &Plan, now: Timestamp) -> Result<StreamBuilder, ApiError> {
+        // Only a new identity tells a source on a Go server that sequences may be used again.
+        let created = now.to_date_time();
         // `first_seq` may have been configured after messages were stored.
         let config = StreamConfig { first_seq: 0, ..plan.config.clone() };
         let filled = if config.storage == StorageType::Memory {
@@ -526,7 +523,7 @@ fn not_added(consumer: &str, error: impl Display) -> ApiError {
 
 impl Complete {
     /// Moves the stream into place, and opens it with the current configuration. `created` replaces
-    /// the backup's time of creation in its files.
+    /// the time of creation in its files.
     pub(super) fn place(
         self,
         config: &StreamConfig,
@@ -539,8 +536,8 @@ impl Complete {
         let update = |mut store: Box<dyn Store>| {
             if is_changed {
                 store.update_config(config.clone(), now)?;
-                // Also with a `sync_interval`: files with the backup's time of creation belong to the
-                // deleted stream, so a start would set them aside.
+                // Also with a `sync_interval`: files with another time of creation belong to
+                // another stream, so a start would set them aside.
                 store.sync()?;
             }
             Ok(store)

@@ -290,7 +290,7 @@ fn a_source_goes_back_once_in_a_restored_origin_whatever_else_its_stream_stores(
         server.stream(json!({"name": "ALL", "subjects": ["own"], "sources": [{"name": "S"}]}));
         server.publish_many("S", 5);
         server.seconds(1);
-        // With its time of creation, the restored stream keeps its identity.
+        // The time of creation names the first epoch of the stream in the backup.
         let created = format!(r#","created":{}"#, server.info("S")["created"]);
         server.api("STREAM.DELETE.S", "");
 

@@ -141,13 +141,14 @@ fn check_restored(disk: Arc<SimDisk>, mut bench: Bench) {
     assert_eq!(response["state"]["messages"], 199);
     assert_eq!(response["config"]["max_msgs_per_subject"], 500);
     bench.api("STREAM.DELETE.S", "");
+    bench.after(1);
     let restored = bench.restore("S", r#"{"config":{"name":"S","subjects":["s.*"]}}"#, &archive);
     assert_eq!(code(&restored), 0, "{restored}");
     assert_eq!(restored["type"], "io.nats.jetstream.api.v1.stream_create_response");
     let check = |bench: &mut Bench| {
         let after = bench.api("STREAM.INFO.S", r#"{"deleted_details":true}"#);
         assert_eq!(after["state"], before["state"]);
-        assert_eq!(after["created"], before["created"]);
+        assert_ne!(after["created"], before["created"], "it has a new identity");
         assert_eq!(after["config"]["max_msgs_per_subject"], -1, "the request's configuration");
         let shown = serde_json::json!({"_nats.ver": SERVER_VERSION, "_nats.level": "5"});
         assert_eq!(after["config"]["metadata"], shown, "nothing is added to what is stored");
