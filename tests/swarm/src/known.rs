@@ -36,6 +36,10 @@ impl KnownDefect {
     pub fn all() -> Vec<KnownDefect> {
         let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/known_defects");
         let mut defects = Vec::new();
+        // Git keeps no empty directory.
+        if !fs::exists(dir).expect(dir) {
+            return defects;
+        }
         for entry in fs::read_dir(dir).expect(dir) {
             let path = entry.expect(dir).path();
             let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
