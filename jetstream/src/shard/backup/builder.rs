@@ -435,6 +435,11 @@ impl StreamBuilder {
         self.filled.store().import_source_positions(self.sources);
         let state = self.filled.store().fast_state();
         self.epochs.restored_through = Some(state.last_seq.get());
+        if plan.config.mirror.is_none() {
+            // A crash may keep the stream's next messages without their own epoch.
+            let id = EpochId::first(self.created.to_timestamp());
+            self.epochs.own.begin(id, state.last_seq.next().get());
+        }
         self.filled.store().set_epochs(Arc::new(self.epochs));
 
         let kept_through = match plan.config.retention {
