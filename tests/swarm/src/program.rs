@@ -281,6 +281,33 @@ pub enum Fault {
     OlderDirectory,
 }
 
+impl Fault {
+    /// Every kind of fault.
+    pub const ALL: [Fault; 21] = [
+        Fault::Stop,
+        Fault::LameDuck,
+        Fault::Kill,
+        Fault::PowerLoss,
+        Fault::PowerLossInWrite,
+        Fault::Pause,
+        Fault::Isolate,
+        Fault::CutLink,
+        Fault::LoseMessages,
+        Fault::SlowLink,
+        Fault::SlowDisk,
+        Fault::FullDisk,
+        Fault::ReadError,
+        Fault::MissingDirectory,
+        Fault::Observer,
+        Fault::Wipe,
+        Fault::FlipBit,
+        Fault::RemoveFile,
+        Fault::EmptyFile,
+        Fault::CopyDirectory,
+        Fault::OlderDirectory,
+    ];
+}
+
 /// Splits an enum value that serde has tagged into its name and its fields.
 pub(crate) fn untag(value: impl Serialize) -> (String, Map<String, Value>) {
     let Value::Object(tagged) = json!(value) else { panic!("a step is an object") };

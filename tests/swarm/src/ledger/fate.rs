@@ -733,10 +733,14 @@ impl<'a> Judge<'a> {
             && readers.iter().all(|(_, it)| it.first_request.is_some_and(|at| stay.until < at));
         let is_interest_now =
             stream.configs.allows_only(|it| it.limits.retention == Retention::Interest);
+        // A stream does not know the filters of a consumer in memory that a restart has ended.
+        let may_be_awaited = (stream.consumers.values())
+            .any(|consumer| consumer.ended_with_process.is_some_and(|end| stay.since <= end));
         // A restored stream without consumers keeps its messages, also beyond a check.
         let is_unwanted = (always(Retention::Interest)
             || (is_interest_now && !self.ledger.is_disturbed))
             && is_simple
+            && !may_be_awaited
             && id >= self.ledger.first_unchecked
             && (came_first || readers.iter().all(is_done));
         Removed::by("no consumer needs it", is_possible, is_unwanted)

@@ -7,7 +7,7 @@
 //! messages are certain again.
 //!
 //! A check ([`verify`]) compares the servers with those verdicts. The state that a check has
-//! accepted then replaces the history, so no uncertainty outlasts a check.
+//! accepted then replaces the history. Only the doubts in [`Lifetime`] outlast a check.
 //!
 //! Invariant: the runner sends one request to the API at a time. Each `request_` method is followed
 //! by its `answer_` method before the next `request_` method.
@@ -214,10 +214,11 @@ impl Stream {
         self.lifetime.events.insert(event);
     }
 
-    /// Whether a request without a reply may have removed messages that a crash then brought back.
-    /// The consumers have forgotten those messages.
+    /// Whether removed messages may be back: after a crash during a request without a reply, or
+    /// after damage to the record of the removal. The consumers have forgotten those messages.
     fn may_undo_removals(&self) -> bool {
         !self.configs.unconfirmed.is_empty()
+            || self.lifetime.damaged.is_some_and(|time| self.is_doubted(time))
             || self.removals.iter().any(|it| it.outcome == Outcome::Unknown)
     }
 
@@ -669,6 +670,22 @@ impl Ledger {
             stream.removals.retain(|removal| removal.rollup != Some(id));
             self.cancellations.values_mut().for_each(|ids| ids.retain(|other| *other != id));
         }
+        Ok(())
+    }
+
+    /// Checks that a message that was called a duplicate may have an original. A client takes that
+    /// reply for a success.
+    pub(crate) fn verify_duplicate(&self, id: MessageId) -> Checked {
+        let id_header = |id: MessageId| self.messages[id].header("Nats-Msg-Id");
+        let name = self.messages[id].stream();
+        let is_original = |(other, entry): (&MessageId, &Entry)| {
+            *other != id && *entry != Entry::Refused && id_header(*other) == id_header(id)
+        };
+        let stream = &self.streams[name];
+        let may_be_copied = !stream.lifetime.origins.is_empty();
+        let has_original =
+            id_header(id).is_some() && (may_be_copied || stream.entries.iter().any(is_original));
+        require!(has_original, Lost, name, "message {id} is a duplicate of no stored message");
         Ok(())
     }
 

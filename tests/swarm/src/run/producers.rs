@@ -134,6 +134,7 @@ impl Runner<'_> {
     pub(super) fn publish_answered(&mut self, id: MessageId, reply: &Message) -> Checked {
         let (mut outcome, ack) = classify(reply);
         if ack["duplicate"] == true {
+            self.ledger.verify_duplicate(id)?;
             outcome = Outcome::Refused;
         }
         self.tally.add(format!("publish: {outcome:?}"), 1);

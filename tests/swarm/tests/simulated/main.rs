@@ -9,7 +9,7 @@ use simulator::Simulator;
 use std::path::Path;
 use std::sync::LazyLock;
 use std::{env, fs};
-use swarm::{KnownDefect, Program, Tally, Violation, generate, shrink};
+use swarm::{Fault, KnownDefect, Program, Tally, Violation, generate, shrink};
 
 /// The runs that the shrinker may use for one failure, unless `SHRINK` says otherwise.
 const SHRINK_RUNS: usize = 400;
@@ -98,6 +98,20 @@ fn generated_programs_break_no_rule() {
     for (subject, limit) in MAX_UNCERTAIN_PERCENT {
         let is_weak = has_statistics && tally.uncertain_percent(subject) > limit;
         assert!(!is_weak, "too many verdicts on {subject} are uncertain");
+    }
+}
+
+/// The usual seeds are too few to meet the rare faults.
+#[test]
+fn each_fault_is_injected_and_breaks_no_rule() {
+    let mut tally = Tally::default();
+    for fault in Fault::ALL.into_iter().rev() {
+        let name = serde_json::json!(fault).to_string();
+        let mut programs = (40..2_000).map(generate).filter(|it| it.to_string().contains(&name));
+        while tally.sum(&format!("fault: {fault:?}")) == 0 {
+            let program = programs.next().unwrap_or_else(|| panic!("no program injects {name}"));
+            assert_eq!(simulate(&program, &mut tally).0, Ok(()), "seed {}", program.setup.seed);
+        }
     }
 }
 
