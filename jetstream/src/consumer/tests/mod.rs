@@ -22,7 +22,7 @@ use super::*;
 use crate::config::{AckPolicy, StorageType};
 use crate::consumer::store::codec;
 use crate::store::memory::MemoryStore;
-use crate::store::{NewMessage, StoreEffect};
+use crate::store::{NewMessage, Store, StoreEffect};
 use crate::types::MessageTtl;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
