@@ -5,6 +5,7 @@
 
 use crate::harness::{Client, Cluster, Layout, Workload, error_code, eventually, is_wanted};
 use jetstream::util::random::Random;
+use jetstream::util::seeds;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
@@ -12,9 +13,6 @@ use std::time::{Duration, Instant};
 
 /// One more than the replicas of a stream, so that they can move.
 const SERVERS: usize = 4;
-/// A longer run goes on with a new cluster and the next seed. Logs are compacted twice in this
-/// time.
-const MAX_ROUND_SECONDS: u64 = 300;
 /// On a busy machine, the first fault can take all the time of a short run.
 const MIN_FAULTS: usize = 2;
 
@@ -37,14 +35,10 @@ const FAULTS: [(&str, Fault); 11] = [
 #[test]
 #[ignore = "long"]
 fn seeded_faults_lose_nothing() {
-    let setting = |name: &str, default: u64| {
-        std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
-    };
-    let (first, seconds) = (setting("FAULT_SEED", 1), setting("FAULT_SECONDS", 15));
-    let rounds = seconds.div_ceil(MAX_ROUND_SECONDS).max(1);
+    let seconds = std::env::var("FAULT_SECONDS").map_or(15, |text| text.parse().expect("a number"));
     let mut failed = Vec::new();
-    for seed in first..first + rounds {
-        let is_ok = catch_unwind(|| Round::start(seed).run(seconds / rounds)).is_ok();
+    for seed in seeds::chosen([1]) {
+        let is_ok = catch_unwind(|| Round::start(seed).run(seconds)).is_ok();
         eprintln!("seed {seed}: {}", if is_ok { "ok" } else { "FAILED" });
         if !is_ok {
             failed.push(seed);

@@ -6,7 +6,7 @@
 //!
 //! By default the test runs [`REGRESSIONS`] and a sample. The environment changes that:
 //!
-//! - `NATS_HOSTILE_SEED`: the seed.
+//! - `SEEDS`: the seeds, each for one walk.
 //! - `NATS_HOSTILE_SECONDS`: walk for so long. After all cases, it changes two fields at a time.
 //! - `NATS_HOSTILE_PAUSE_MS`: the pause after each case; 200 in a timed run, to spare the machine.
 //! - `NATS_CASES`: run the cases whose names contain one of these texts (`purge/,=command;`).
@@ -28,6 +28,7 @@ mod values;
 use crate::harness::is_wanted;
 use deployment::Deployment;
 use jetstream::util::random::Random;
+use jetstream::util::seeds;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 use surfaces::Surface;
@@ -148,7 +149,11 @@ impl Walk {
 #[test]
 #[ignore = "long"]
 fn a_hostile_tenant_harms_no_other_account_and_no_server() {
-    let (seed, began) = (setting("SEED").unwrap_or(1), Instant::now());
+    seeds::chosen([1]).into_iter().for_each(walk_with);
+}
+
+fn walk_with(seed: u64) {
+    let began = Instant::now();
     let duration = setting("SECONDS").map(Duration::from_secs);
     let pause = Duration::from_millis(setting("PAUSE_MS").unwrap_or(duration.map_or(0, |_| 200)));
     let (surfaces, mut random) = (surfaces::all(), Random::new(seed));
