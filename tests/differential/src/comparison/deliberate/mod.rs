@@ -1021,16 +1021,6 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "the reply to a consumer's reset has headers for mirrors and sources",
-        effect: Effect::Shows,
-        modes: ALL,
-        applies: |cx, at| {
-            cx.is("CONSUMER.RESET")
-                && at.has("reply/0/headers")
-                && cx.steps().any(|step| step.call() == "backup")
-        },
-    },
-    Deliberate {
         sentence: "An `up_to_seq` beyond the last sequence does not limit `multi_last`",
         effect: Effect::Shows,
         modes: WITH_GO,
