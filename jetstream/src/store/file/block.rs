@@ -570,8 +570,14 @@ impl Loaded {
         loaded
     }
 
-    /// Puts the missing beginning before what is held.
-    pub(super) fn prepend(&mut self, content: Bytes) {
+    /// Puts the missing beginning before what is held. Zeros stand for the bytes that a damaged file
+    /// lacks, because the held records must keep their offsets.
+    pub(super) fn prepend(&mut self, mut content: Bytes) {
+        if content.len() < self.start {
+            let mut padded = Vec::from(content);
+            padded.resize(self.start, 0);
+            content = padded.into();
+        }
         if !content.is_empty() {
             self.content.segments.insert(0, (0, content));
         }

@@ -379,3 +379,23 @@ fn a_purge_removes_a_directory_that_cannot_be_renamed() {
     rig.kill_after_sync();
     assert_eq!(rig.sequences(), [4]);
 }
+
+#[test]
+fn a_file_that_is_cut_under_an_open_store_changes_no_other_message() {
+    for sound in [0, 4] {
+        let mut rig = Rig::new();
+        for number in 1..=10 {
+            if number == 6 {
+                rig.unload();
+            }
+            rig.put("foo", &format!("{number:02}"));
+        }
+        rig.store().sync().unwrap();
+        let file = rig.read_file("1.blk");
+        rig.write_file("1.blk", &file[..file.len() / 10 * sound]);
+
+        let found = Vec::from_iter(rig.all().into_iter().map(|(at, _, _, payload)| (at, payload)));
+        let expected = (1..=sound as u64).chain(6..=10).map(|at| (at, format!("{at:02}")));
+        assert_eq!(found, Vec::from_iter(expected));
+    }
+}
