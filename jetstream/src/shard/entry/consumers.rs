@@ -41,6 +41,24 @@ pub(crate) fn not_created(name: &str, error: &StoreError, out: &mut dyn Host) ->
     ErrorKind::ConsumerCreate.with("error creating store for consumer")
 }
 
+/// Reports that an assigned consumer was not created. A key file that a power loss has cut short
+/// can never be opened, so the next attempt starts without the consumer's files.
+fn not_hosted(
+    entry: &StreamEntry,
+    name: &str,
+    error: &StoreError,
+    cx: &mut ShardContext<'_>,
+) -> ApiError {
+    if matches!(error, StoreError::EncryptionBadKeySize)
+        && let Ok(to) = cx.files.set_consumer_aside(&entry.account, &entry.name, name)
+    {
+        let label = format!("{} > {} > {name}", entry.account, entry.name);
+        let text = format!("Consumer '{label}' is set aside in {}: {error}", to.display());
+        cx.out.log(Level::Warn, &text);
+    }
+    not_created(name, error, cx.out)
+}
+
 /// What a valid request for a consumer comes to, with its complete configuration.
 pub(crate) enum ConsumerPlan {
     Create(ConsumerConfig),
@@ -257,7 +275,7 @@ impl StreamEntry {
         }
 
         let made =
-            create(self.stream.store()).map_err(|error| self.not_hosted(name, &error, cx))?;
+            create(self.stream.store()).map_err(|error| not_hosted(self, name, &error, cx))?;
         let handover = if is_unsaved { Handover::Unsaved } else { Handover::None };
         let id = self.add_consumer(made, handover, cx);
         if let Some(entry) = self.consumers.get_mut(id) {
@@ -267,19 +285,6 @@ impl StreamEntry {
             self.store_replica_config(id, cx);
         }
         Poll::Ready(Ok(id))
-    }
-
-    /// Reports that an assigned consumer was not created. A key file that a power loss has cut short
-    /// can never be opened, so the next attempt starts without the consumer's files.
-    fn not_hosted(&self, name: &str, error: &StoreError, cx: &mut ShardContext<'_>) -> ApiError {
-        if matches!(error, StoreError::EncryptionBadKeySize)
-            && let Ok(to) = cx.files.set_consumer_aside(&self.account, &self.name, name)
-        {
-            let label = format!("{} > {} > {name}", self.account, self.name);
-            let text = format!("Consumer '{label}' is set aside in {}: {error}", to.display());
-            cx.out.log(Level::Warn, &text);
-        }
-        not_created(name, error, cx.out)
     }
 
     /// Adds the consumer that a job of [`StreamEntry::host_consumer`] has created. That happens at
@@ -295,7 +300,7 @@ impl StreamEntry {
             match made {
                 Ok(made) => _ = self.add_consumer(made, Handover::Created, cx),
                 Err(error) => {
-                    let error = self.not_hosted(&name, &error, cx);
+                    let error = not_hosted(self, &name, &error, cx);
                     event = ShardEvent::Failed(self.key(), Some(name), error);
                 }
             }
