@@ -537,6 +537,8 @@ impl<'a> Judge<'a> {
 
         // A time to live overrides `max_age`, and means nothing to a copy that does not allow it.
         let age = match self.survey.streams.get(name) {
+            // Nothing expires in a sealed stream.
+            _ if stream.configs.ever(|rules| rules.max_message_bytes == 0) => Duration::MAX,
             Some(surveyed) if message.header("Nats-TTL").is_none() => surveyed.rules.max_age,
             _ if name == message.stream() => ttl,
             _ => Duration::MAX,
