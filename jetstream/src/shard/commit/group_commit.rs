@@ -198,7 +198,8 @@ impl StreamEntry {
         let is_durable = commit == Commit::Durable && !is_async && !is_replicated;
         // A flush runs on the shard, so a job takes its place if the flush would wait for syncs.
         let flush_waits = !is_replicated && self.stream.store().with(|store| store.flush_waits());
-        let is_awaited = !self.responses.is_empty() || self.stream.has_unsaved_epochs();
+        let is_awaited = self.responses.iter().any(|response| response.needs_sync(commit))
+            || self.stream.has_unsaved_epochs();
         let syncs = in_files && (is_durable || flush_waits || is_awaited);
 
         if syncs && self.sync.job != SyncJob::None {
@@ -316,6 +317,9 @@ impl StreamEntry {
                 entry.sync.reservation.extended(reserved);
                 // The stream keeps the error.
                 let _ = entry.stream.synced(committed);
+                if !entry.responses.is_empty() {
+                    entry.mark_dirty(cx);
+                }
                 entry.wake_waiting(cx);
             },
         );

@@ -137,6 +137,11 @@ impl PendingReply {
         PendingReply { jobs: JOBS_OF_REMOVAL, mark: Some(mark), ..self }
     }
 
+    /// Returns whether the reply waits for a sync of its stream, and not only for a write.
+    pub(super) fn needs_sync(&self, commit: Commit) -> bool {
+        !self.removes || commit == Commit::Durable
+    }
+
     /// Sends the reply, or the error in `failed` instead.
     pub(crate) fn send(self, failed: Option<&str>, out: &mut dyn Host) {
         let (header, json) = match failed {
@@ -321,9 +326,11 @@ impl StreamEntry {
                     response.jobs = JOBS_OF_REMOVAL;
                     response.removes = true;
                 }
-                let needs_sync = self.stream.config().storage == StorageType::File
-                    && (!removes || self.stream.guarantees().commit == Commit::Durable);
-                if needs_sync || self.subscriptions.is_changing() {
+                // With a sync interval, a removal waits for its write, but not for any sync.
+                let waits_for_disk = self.stream.config().storage == StorageType::File
+                    && (response.needs_sync(self.stream.guarantees().commit)
+                        || self.stream.store().free().is_some_and(|store| !store.flush_waits()));
+                if waits_for_disk || self.subscriptions.is_changing() {
                     self.mark_dirty(cx);
                     return self.responses.push(response);
                 }
