@@ -198,7 +198,10 @@ impl Hosting {
                     cx.engine.hosted_consumer(id, &consumer.name).map(AssetId::from)
                 }
             };
+            let follows_removal = matches!(change, Change::Consumer(new, _)
+                if cx.engine.is_removing_consumer(&stream.account, &stream.stream, &new.name));
             return !cx.engine.can_apply(id)
+                || follows_removal
                 || changed.is_some_and(|id| {
                     cx.engine.entry(id).is_some_and(|entry| entry.is_saving(id))
                 });

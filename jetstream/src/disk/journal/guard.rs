@@ -46,10 +46,7 @@ impl JournaledDisk {
 
     fn before_creating(&self, path: &Path) -> io::Result<()> {
         self.check_restored(path, Subtrees::contains)?;
-        let live = self.0.live();
-        let removed: Vec<&Path> = live.removed_above(path).filter(|it| live.covers(it)).collect();
-        drop(live);
-        self.0.settle(&removed, None)
+        self.0.settle(&self.0.unsettled_removals(path), None)
     }
 }
 

@@ -179,6 +179,13 @@ impl Journal {
         Ok(Replayed { was_stale, ..replayed })
     }
 
+    /// Returns the removed paths at and above `path` that still have records. Creating `path` syncs
+    /// those removals first. This call does not wait for the disk.
+    pub(crate) fn unsettled_removals<'a>(&self, path: &'a Path) -> Vec<&'a Path> {
+        let live = self.live();
+        live.removed_above(path).filter(|it| live.covers(it)).collect()
+    }
+
     /// Whether all records were restored, after [`Journal::recover`].
     pub fn is_restored(&self) -> bool {
         self.unrestored.get().is_none()

@@ -148,6 +148,16 @@ impl Shard {
         RemovalReply::new(call, requested).send(Ok(awaited), &mut self.replies, out);
     }
 
+    /// Returns whether a job has yet to sync the removal of a consumer's files. Creating a consumer
+    /// of the same name now would make the shard wait for that sync.
+    pub fn is_removing_consumer(&self, account: &str, stream: &str, name: &str) -> bool {
+        self.replies.has_removals()
+            && self.files.disk().journal().is_some_and(|journal| {
+                let dir = self.files.consumer_dir(account, stream, name);
+                !journal.unsettled_removals(&dir).is_empty()
+            })
+    }
+
     /// Has a job open or create the files of an assigned stream. Returns whether that job still
     /// runs.
     fn open_ahead(

@@ -246,6 +246,11 @@ impl PendingReplies {
         self.publish_acks = (self.publish_acks + count).saturating_sub(before);
     }
 
+    /// Returns whether a job has yet to make a removal durable.
+    pub(crate) fn has_removals(&self) -> bool {
+        !self.removals.is_empty()
+    }
+
     fn begin_removal(&mut self) -> RemovalId {
         self.last_removal.0 += 1;
         self.removals.insert(self.last_removal, ThinVec::new());
