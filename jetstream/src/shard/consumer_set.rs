@@ -159,6 +159,7 @@ impl ConsumerSet {
         }
         self.filters.insert(id, config);
         self.by_id.insert(id, Box::new(entry));
+        self.record_refiltered(id);
     }
 
     pub(crate) fn remove(&mut self, id: ConsumerId) -> Option<Box<ConsumerEntry>> {

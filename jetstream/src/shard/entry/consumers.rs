@@ -339,8 +339,7 @@ impl StreamEntry {
                 .with_role(true, false);
             let interest = Listeners { out: cx.out, account: &self.account };
             let consumer = builder.build_with(self.stream.store(), own, &interest)?;
-            let id = self.add_consumer(consumer, Handover::None, cx);
-            self.consumers.record_refiltered(id);
+            self.add_consumer(consumer, Handover::None, cx);
             Ok(())
         });
         restored.map_err(|error| Unusable::of_consumer(&name, &error))
