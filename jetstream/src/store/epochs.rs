@@ -12,6 +12,7 @@ use crate::util::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 /// The most epochs in a list. Every reply to a mirror or source carries the list.
 pub(crate) const MAX_EPOCHS: usize = 100;
@@ -208,6 +209,10 @@ pub struct EpochRecord {
     /// The last sequence of the backup from which the stream was restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restored_through: Option<u64>,
+    /// The sequences beyond a mirror's end that a purge has skipped. No log entry of epochs has
+    /// this field: each replica sets the field when it applies the purge.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) purged_ahead: Option<RangeInclusive<u64>>,
     /// By index name. The entry of a removed source stays, for its successors.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) sources: BTreeMap<String, SourceEpochs>,

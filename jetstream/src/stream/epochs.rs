@@ -11,6 +11,7 @@
 //! * A replica that gets messages without their epochs, as from a Go server, forgets all epochs.
 
 use super::Stream;
+use super::removal::PurgedStore;
 use crate::headers;
 use crate::store::deletes::ReplicatedState;
 use crate::store::epochs::{EpochId, EpochRecord, Epochs, SourceEpochs};
@@ -54,6 +55,14 @@ impl EpochState {
     /// The record in force.
     pub(super) fn record(&self) -> &EpochRecord {
         self.plan.as_ref().map_or(&self.recorded, |plan| &plan.record)
+    }
+
+    /// The last sequence that a mirror which ends at `last` has taken from its origin.
+    pub(super) fn copied_through(&self, last: u64) -> u64 {
+        match &self.recorded.purged_ahead {
+            Some(skipped) if *skipped.end() == last => skipped.start().saturating_sub(1),
+            _ => last,
+        }
     }
 
     /// Leaves the record to the log.
@@ -135,11 +144,12 @@ impl Stream {
         if let Some(plan) = &mut self.epochs.plan
             && let Some(names) = plan.unproposed.take()
         {
-            let EpochRecord { own, restored_through, sources } = &plan.record;
+            let EpochRecord { own, restored_through, sources, .. } = &plan.record;
             let changed = names.iter().filter_map(|name| sources.get_key_value(name));
             let changes = EpochRecord {
                 own: own.clone(),
                 restored_through: *restored_through,
+                purged_ahead: None,
                 sources: changed.map(|(name, source)| (name.clone(), source.clone())).collect(),
             };
             self.propose_epochs(changes);
@@ -178,6 +188,16 @@ impl Stream {
         }
     }
 
+    /// Records the sequences by which a client's purge has advanced a mirror.
+    pub(super) fn record_purged_ahead(&mut self, purged: &PurgedStore) {
+        let (before, last) = (purged.last_before.get(), self.store.fast_state().last_seq.get());
+        if self.config.mirror.is_some() && before < last {
+            let mut record = EpochRecord::clone(&self.epochs.recorded);
+            record.purged_ahead = Some(self.epochs.copied_through(before) + 1..=last);
+            self.set_epochs(record);
+        }
+    }
+
     /// Records what is known of the source with this index name.
     pub(super) fn set_source_epochs(&mut self, name: &str, source: SourceEpochs) {
         let blank = SourceEpochs::default();
@@ -198,7 +218,8 @@ impl Stream {
         let mut sources = self.epochs.recorded.sources.clone();
         sources.extend(changes.sources.clone());
         let (own, restored_through) = (changes.own.clone(), changes.restored_through);
-        self.set_epochs(EpochRecord { own, restored_through, sources });
+        let purged_ahead = self.epochs.recorded.purged_ahead.clone();
+        self.set_epochs(EpochRecord { own, restored_through, purged_ahead, sources });
     }
 
     /// The record that goes with this replica's messages, for [`Stream::import_epochs`].

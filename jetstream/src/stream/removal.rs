@@ -18,6 +18,8 @@ pub const LARGE: u64 = 1_000;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PurgedStore {
     messages: StoreResult<u64>,
+    /// The store's last sequence before the purge.
+    pub(super) last_before: StreamSequence,
     /// The first remaining message that matches the filter.
     matching_first: StreamSequence,
     /// What the store reported. Left in it, they would reach consumers as soon as a job returns
@@ -38,6 +40,7 @@ impl PurgedStore {
     }
 
     fn without_sync(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
+        let last_before = store.fast_state().last_seq;
         // A stream cannot continue at a sequence that no record can have, so it continues at its
         // next.
         let has_no_end = request.below.is_zero() || request.below.get() > MAX_SEQUENCE;
@@ -54,7 +57,8 @@ impl PurgedStore {
             _ => Ok(first),
         };
         let effects = std::iter::from_fn(|| store.poll_effect()).collect();
-        PurgedStore { messages, matching_first: matching_first.unwrap_or(first), effects }
+        let matching_first = matching_first.unwrap_or(first);
+        PurgedStore { messages, last_before, matching_first, effects }
     }
 }
 
@@ -120,6 +124,7 @@ impl Stream {
         purged: PurgedStore,
         now: Timestamp,
     ) -> Result<u64, ApiError> {
+        self.record_purged_ahead(&purged);
         let purged = self.store_purged(request, purged);
         if purged.is_ok() && self.failure.deadline().is_some() {
             self.resume(now);
@@ -159,7 +164,7 @@ impl Stream {
         request: PurgeRequest,
         purged: PurgedStore,
     ) -> StoreResult<u64> {
-        let PurgedStore { messages, matching_first, effects } = purged;
+        let PurgedStore { messages, matching_first, effects, .. } = purged;
 
         // Consumers learn of the purge before its bulk removal, which they would take for the work
         // of a limit and report each unacknowledged message as terminated.

@@ -608,6 +608,7 @@ impl Stream {
         purged: PurgedStore,
         now: Timestamp,
     ) -> StoreResult<u64> {
+        self.record_purged_ahead(&purged);
         let purged = self.store_purged(request, purged);
         let purged = purged.inspect_err(|error| {
             self.store_failed(error.clone());

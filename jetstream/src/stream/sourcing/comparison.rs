@@ -159,7 +159,8 @@ impl Stream {
     ) -> bool {
         // A mirror that waits for its configured start has copied nothing.
         let configured = self.config.mirror.as_ref().map_or(0, |it| it.opt_start_seq);
-        let last = if self.expected_last() < configured { 0 } else { self.expected_last() };
+        let copied = self.epochs.copied_through(self.expected_last());
+        let last = if copied < configured { 0 } else { copied };
         let own = &self.epochs.record().own;
         let Some(shared) = last_shared(own, last, origin) else { return true };
         let conflict = (shared < last).then(|| shared + 1);
