@@ -11,6 +11,7 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::guarantees::{Commit, ReadConsistency};
 use crate::headers;
 use crate::intervention::Intervention;
+use crate::schedules::MIN_INTERVAL;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
 use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest, StoreEffect};
@@ -252,24 +253,37 @@ impl Stream {
         if self.allows_rollup() { self.remove_replaced(subject, actions, keep) } else { Ok(()) }
     }
 
-    /// Removes the schedule that the last message has ended, if an error or a crash has left it. It
-    /// would fire again.
-    pub(super) fn end_fired_schedule(&mut self) -> Result<(), StoreError> {
+    /// Removes the schedules that the last messages have ended, if an error or a crash has left
+    /// those schedules. A whole round of firings may be stored before the first deferred purge.
+    pub(super) fn end_fired_schedules(&mut self) -> Result<(), StoreError> {
         if !self.config.allow_msg_schedules || !self.allows_rollup() || self.is_replicated() {
             return Ok(());
         }
-        let Some(last) = self.store.with(|store| store.load_unless_lost(self.last_sequence))?
-        else {
-            return Ok(());
-        };
-        let fields = PublishHeaders::parse(last.header());
-        let Some(schedule) = PostStoreActions::of(&fields).ended_schedule else { return Ok(()) };
 
-        let filter = SubjectFilter::new(schedule);
-        if self.store.with(|store| store.load_last(&filter))?.is_none() {
-            return Ok(());
+        let mut ended = Vec::new();
+        let mut last_time = None;
+        for sequence in (1..=self.last_sequence.get()).rev().map(StreamSequence::new) {
+            let loaded = self.store.with(|store| store.load_unless_lost(sequence))?;
+            let Some(message) = loaded else { break };
+            let fields = PublishHeaders::parse(message.header());
+            let time = message.timestamp();
+            let is_recent = *last_time.get_or_insert(time) < time.saturating_add(MIN_INTERVAL);
+            let filter = PostStoreActions::of(&fields).ended_schedule.map(SubjectFilter::new);
+            if let Some(filter) = filter
+                && let Some(schedule) = self.store.with(|store| store.load_last(&filter))?
+                && schedule.sequence() < sequence
+            {
+                ended.push(filter);
+            } else if !is_recent || given(fields.scheduler).is_none() {
+                break;
+            }
         }
-        self.replace(PurgeRequest { filter, below: StreamSequence::ZERO, keep: 0 })
+
+        // The oldest goes first, so that the search finds the rest after another crash.
+        for filter in ended.into_iter().rev() {
+            self.replace(PurgeRequest { filter, below: StreamSequence::ZERO, keep: 0 })?;
+        }
+        Ok(())
     }
 
     pub(super) fn allows_rollup(&self) -> bool {

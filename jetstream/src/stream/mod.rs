@@ -227,7 +227,7 @@ impl Stream {
     pub fn start(&mut self, now: Timestamp) {
         self.start_id_recovery(now);
         self.start_epoch(now);
-        if let Err(error) = self.end_fired_schedule() {
+        if let Err(error) = self.end_fired_schedules() {
             self.start_failed(error);
         }
         self.start_sourcing(now);
