@@ -82,20 +82,6 @@ pub fn decode(bytes: &[u8]) -> StoreResult<ConsumerState> {
     decode_fields(input, *version).ok_or(StoreError::CorruptState)
 }
 
-/// Whether `bytes` are only the beginning of a state that has no delivery.
-pub(super) fn is_unfinished_start(bytes: &[u8]) -> bool {
-    // The four sequences, and the counts of pending and redelivered messages.
-    const FIELDS: usize = 6;
-    const MAX_BYTES: usize = 2 + FIELDS * 10;
-    let has_no_delivery = |state: ConsumerState| {
-        state.ack_floor.consumer.is_zero() && state.delivered.consumer.is_zero()
-    };
-    bytes == [MAGIC]
-        || (bytes.len() < MAX_BYTES
-            && decode(bytes).is_err()
-            && decode(&[bytes, &[0; FIELDS]].concat()).is_ok_and(has_no_delivery))
-}
-
 /// The earliest time at which a state can have been encoded, by the clock of its writer. Only a
 /// state with pending messages has one.
 pub fn encoded_at(bytes: &[u8]) -> Option<Timestamp> {

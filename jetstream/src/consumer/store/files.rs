@@ -6,11 +6,14 @@
 //! Opening a new consumer does not wait for the disk: its files are created, and
 //! [`ConsumerFiles::job`] syncs them. An ephemeral consumer's files need not be durable before the
 //! API responds; they are synced with its first state.
+//!
+//! Invariant: `meta.sum` is empty until the other files are durable. That fact tells files that a
+//! power loss has torn from corrupt files. A Go server only requires that `meta.sum` exists.
 
 use super::codec;
 use super::state::ConsumerState;
 use crate::config::{ConsumerConfig, ConsumerMeta};
-use crate::disk::{self, DiskJob, Durability, SharedDisk};
+use crate::disk::{self, Disk, DiskJob, Durability, SharedDisk};
 use crate::gojson;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::disk_error;
@@ -19,7 +22,7 @@ use crate::store::file::record::NamedHash;
 use crate::util::time::{DateTime, Timestamp};
 use std::fmt;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const META: &str = "meta.inf";
@@ -79,6 +82,10 @@ struct FirstWrites {
     is_awaited: bool,
     /// No job has started since the consumer was created, so its files can be written in place.
     is_fresh: bool,
+    /// The content of `meta.sum`, while that file is empty.
+    sum: Option<Vec<u8>>,
+    /// The files of a changed configuration.
+    meta: Vec<(PathBuf, Vec<u8>)>,
 }
 
 impl ConsumerFiles {
@@ -115,7 +122,7 @@ impl ConsumerFiles {
         let opened = if is_empty {
             files.create(config).map(|()| None)
         } else {
-            files.open_files(config, is_new)
+            files.recover(config, is_new)
         };
         if opened.is_err() && is_empty {
             // The error that matters is the first one.
@@ -135,27 +142,27 @@ impl ConsumerFiles {
     /// Makes the files of a new consumer.
     fn create(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
         self.first.get_or_insert_default().is_fresh = true;
+        disk::write_new(self.directory.disk.as_ref(), &self.path().join(META_SUM), &[])
+            .map_err(|error| self.error(META_SUM, &error))?;
         if let Some(encryption) = self.directory.encryption.clone() {
             let (key, file) = encryption.generate(&self.context(), &mut self.random());
             self.key = Some(Box::new(key));
             self.write_new(META_KEY, &file)?;
         }
-        for (file, content) in self.meta_files(config)? {
-            self.write_new(file, &content)?;
-        }
-
-        let path = self.path();
-        self.first.get_or_insert_default().job.creates(path);
-        if self.is_synced() {
-            let disk = self.directory.disk.clone();
-            let path = self.path();
-            let first = self.first.get_or_insert_default();
-            for changed in path.ancestors().take(2) {
-                first.job.sync_dir(disk.clone(), changed.to_path_buf());
-            }
-            first.is_awaited = config.is_durable();
-        }
+        let [(_, meta), (_, sum)] = self.meta_files(config)?;
+        self.write_new(META, &meta)?;
+        self.queue_first_sync(sum, config);
         Ok(())
+    }
+
+    /// Has the next job make the directory durable, and write `sum` to `meta.sum`.
+    fn queue_first_sync(&mut self, sum: Vec<u8>, config: &ConsumerConfig) {
+        let is_awaited = self.is_synced() && config.is_durable();
+        let path = self.path();
+        let first = self.first.get_or_insert_default();
+        first.job.creates(path);
+        first.sum = Some(sum);
+        first.is_awaited = is_awaited;
     }
 
     fn write_new(&mut self, file: &str, content: &[u8]) -> StoreResult<()> {
@@ -164,6 +171,45 @@ impl ConsumerFiles {
         disk::write_new(disk.as_ref(), &path, content).map_err(|error| self.error(file, &error))?;
         self.first.get_or_insert_default().job.sync_named(disk, path);
         Ok(())
+    }
+
+    /// Opens existing files. If they were never synced, the next job syncs them, and torn files are
+    /// created again.
+    fn recover(
+        &mut self,
+        config: &ConsumerConfig,
+        is_new: bool,
+    ) -> StoreResult<Option<ConsumerState>> {
+        let opened = self.open_files(config, is_new);
+        let disk = self.directory.disk.clone();
+        let path = self.path();
+        if !was_never_synced(disk.as_ref(), &path).map_err(|error| self.error(META_SUM, &error))? {
+            return opened;
+        }
+
+        match opened {
+            Ok(state) => {
+                for file in [META_KEY, META, STATE] {
+                    if self.exists(file)? {
+                        let job = &mut self.first.get_or_insert_default().job;
+                        job.sync_named(disk.clone(), path.join(file));
+                    }
+                }
+                let sum = self.checksum(&self.read(META)?.unwrap_or_default());
+                self.queue_first_sync(sum, config);
+                Ok(state)
+            }
+            Err(
+                StoreError::CorruptState
+                | StoreError::EncryptionBadKeySize
+                | StoreError::UnableToRecoverKeys
+                | StoreError::Other(_),
+            ) => {
+                self.write_new(STATE, &[])?;
+                self.create(config).map(|()| None)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     fn open_files(
@@ -239,15 +285,12 @@ impl ConsumerFiles {
         format!("{}.{}", self.directory.stream, self.name)
     }
 
-    /// The stored state in the clear; `None` when there is none. The first state is written in place,
-    /// so a power loss during the creation can leave an empty file or the beginning of that state.
+    /// The stored state in the clear; `None` when there is none.
     fn read_state(&self) -> StoreResult<Option<Vec<u8>>> {
         let Some(stored) = self.read(STATE)?.filter(|bytes| !bytes.is_empty()) else {
             return Ok(None);
         };
-        let Some(key) = &self.key else {
-            return Ok(Some(stored).filter(|bytes| !codec::is_unfinished_start(bytes)));
-        };
+        let Some(key) = &self.key else { return Ok(Some(stored)) };
         key.open(&stored).map(Some).or_else(|error| {
             // A change of keys may have been interrupted after the key was replaced.
             let side = self.read(STATE_SIDE)?.and_then(|side| key.open(&side).ok());
@@ -266,9 +309,14 @@ impl ConsumerFiles {
     fn meta_files(&mut self, config: &ConsumerConfig) -> StoreResult<[(&'static str, Vec<u8>); 2]> {
         let json = encode_meta(&self.name, self.created, config)?;
         let bytes = self.seal(json);
+        let sum = self.checksum(&bytes);
+        Ok([(META, bytes), (META_SUM, sum)])
+    }
+
+    /// Returns the content of `meta.sum` for a stored `meta.inf`.
+    fn checksum(&self, meta: &[u8]) -> Vec<u8> {
         let hash = NamedHash::new(&format!("{}/{}", self.directory.stream, self.name));
-        let sum: String = hash.sum(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
-        Ok([(META, bytes), (META_SUM, sum.into_bytes())])
+        format!("{:016x}", u64::from_be_bytes(hash.sum(meta))).into_bytes()
     }
 
     /// Writes `meta.inf` and its checksum.
@@ -280,11 +328,9 @@ impl ConsumerFiles {
     /// Queues `meta.inf` and its checksum for the next job.
     pub(super) fn change_meta(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
         let files = self.meta_files(config)?;
-        let disk = self.directory.disk.clone();
         let path = self.path();
-        let files = files.into_iter().map(|(file, content)| (path.join(file), content)).collect();
         let first = self.first.get_or_insert_default();
-        first.job.replace_together(disk, path, files);
+        first.meta = files.into_iter().map(|(file, content)| (path.join(file), content)).collect();
         first.is_awaited = true;
         Ok(())
     }
@@ -318,7 +364,7 @@ impl ConsumerFiles {
     /// Writes what is to be written, with the state if there is a new one. The job encodes it,
     /// which can take long.
     pub(super) fn job(&mut self, state: Option<ConsumerState>, now: Timestamp) -> DiskJob {
-        let mut job = self.first.take().map(|first| first.job).unwrap_or_default();
+        let mut job = self.first.take().map(|first| self.first_job(*first)).unwrap_or_default();
 
         if let Some(state) = state {
             let key = self.key.clone();
@@ -330,6 +376,28 @@ impl ConsumerFiles {
             };
             let ConsumerDirectory { disk, durability, .. } = &*self.directory;
             job.replace_with(disk.clone(), self.path().join(STATE), len, content, *durability);
+        }
+        job
+    }
+
+    /// Returns the job of `first`, which writes `meta.sum` after it has synced the new files.
+    fn first_job(&self, first: FirstWrites) -> DiskJob {
+        let FirstWrites { mut job, sum, meta, .. } = first;
+        let disk = &self.directory.disk;
+        let path = self.path();
+        let is_new = sum.is_some();
+
+        if !meta.is_empty() {
+            job.replace_together(disk.clone(), path.clone(), meta);
+        } else if let Some(sum) = sum {
+            let len = sum.len() as u64;
+            let content = move || sum.clone();
+            job.replace_with(disk.clone(), path.join(META_SUM), len, content, Durability::Lazy);
+        }
+        if is_new && self.is_synced() {
+            for changed in path.ancestors().take(2) {
+                job.sync_dir(disk.clone(), changed.to_path_buf());
+            }
         }
         job
     }
@@ -385,6 +453,11 @@ impl ConsumerFiles {
             _ => StoreError::Io(text),
         }
     }
+}
+
+/// Returns whether the consumer in `dir` has yet to complete its first sync.
+pub(crate) fn was_never_synced(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+    Ok(disk.read_if_exists(&dir.join(META_SUM))?.is_some_and(|sum| sum.is_empty()))
 }
 
 /// The content of `meta.inf`, before encryption.

@@ -418,6 +418,8 @@ fn meta_files_have_the_exact_contents() {
     assert_eq!(String::from_utf8(files.read("meta.inf")).as_deref(), Ok(json));
     let hash = crate::store::file::record::NamedHash::new("TEST/tap").sum(json.as_bytes());
     let sum: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(files.read("meta.sum"), b"", "nothing is synced yet");
+    store.tick(NOW).expect("durable");
     assert_eq!(files.read("meta.sum"), sum.as_bytes());
     assert!(!store.has_state() && files.read("o.dat").is_empty());
     store.update_config(ConsumerConfig { max_deliver: 5, ..store.config().clone() }).expect("ok");
@@ -536,7 +538,7 @@ fn redelivered_entry_that_a_failing_acknowledgement_drops_leaves_the_file_too() 
 #[test]
 fn corrupt_state_fails_the_opening() {
     let files = TestFiles::new(None);
-    files.open().expect("new").set_starting(1.into(), NOW).expect("written");
+    files.open().expect("new").stop(NOW).expect("durable");
     let path = Path::new(DIR).join("o.dat");
     files.disk.write_atomic(&path, &[22, 9, 1], Durability::Synced).expect("written");
     assert_eq!(files.open().map(|_| ()), Err(StoreError::UnsupportedVersion(9)));
@@ -544,15 +546,25 @@ fn corrupt_state_fails_the_opening() {
     assert_eq!(files.open().map(|_| ()), Err(StoreError::CorruptState));
     files.disk.write_atomic(&path, b"", Durability::Synced).expect("written");
     assert_eq!(files.open().map(|store| store.has_state()), Ok(false), "empty is no state");
+}
 
-    // A power loss has cut the first state short.
-    for cut in [&[22][..], &[22, 2], &[22, 2, 0, 0x80], &[22, 2, 0, 5, 0]] {
-        files.disk.write_atomic(&path, cut, Durability::Synced).expect("written");
-        assert_eq!(files.open().map(|store| store.has_state()), Ok(false), "{cut:?}");
-    }
-    for cut in [&[22, 2, 1][..], &[22, 2, 0, 0, 1]] {
-        files.disk.write_atomic(&path, cut, Durability::Synced).expect("written");
-        assert_eq!(files.open().map(|_| ()), Err(StoreError::CorruptState), "{cut:?}");
+#[test]
+fn a_file_that_is_cut_short_is_an_error_only_after_the_first_sync() {
+    let secret = key("secret", Cipher::Aes);
+    for (encryption, file) in [(None, "o.dat"), (secret.clone(), "o.dat"), (secret, "meta.key")] {
+        for is_synced in [false, true] {
+            let files = TestFiles::new(encryption.clone());
+            files.open().expect("new").set_starting(1.into(), NOW).expect("written");
+            if is_synced {
+                files.open().expect("intact").stop(NOW).expect("durable");
+            }
+
+            let whole = files.read(file);
+            let path = Path::new(DIR).join(file);
+            let cut = &whole[..whole.len() / 2];
+            files.disk.write_atomic(&path, cut, Durability::Synced).expect("written");
+            assert_eq!(files.open().is_err(), is_synced, "{file}");
+        }
     }
 }
 

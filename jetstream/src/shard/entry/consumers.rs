@@ -41,24 +41,6 @@ pub(crate) fn not_created(name: &str, error: &StoreError, out: &mut dyn Host) ->
     ErrorKind::ConsumerCreate.with("error creating store for consumer")
 }
 
-/// Reports that an assigned consumer was not created. A key file that a power loss has cut short
-/// can never be opened, so the next attempt starts without the consumer's files.
-fn not_hosted(
-    entry: &StreamEntry,
-    name: &str,
-    error: &StoreError,
-    cx: &mut ShardContext<'_>,
-) -> ApiError {
-    if matches!(error, StoreError::EncryptionBadKeySize)
-        && let Ok(to) = cx.files.set_consumer_aside(&entry.account, &entry.name, name)
-    {
-        let label = format!("{} > {} > {name}", entry.account, entry.name);
-        let text = format!("Consumer '{label}' is set aside in {}: {error}", to.display());
-        cx.out.log(Level::Warn, &text);
-    }
-    not_created(name, error, cx.out)
-}
-
 /// What a valid request for a consumer comes to, with its complete configuration.
 pub(crate) enum ConsumerPlan {
     Create(ConsumerConfig),
@@ -275,7 +257,7 @@ impl StreamEntry {
         }
 
         let made =
-            create(self.stream.store()).map_err(|error| not_hosted(self, name, &error, cx))?;
+            create(self.stream.store()).map_err(|error| not_created(name, &error, cx.out))?;
         let handover = if is_unsaved { Handover::Unsaved } else { Handover::None };
         let id = self.add_consumer(made, handover, cx);
         if let Some(entry) = self.consumers.get_mut(id) {
@@ -300,7 +282,7 @@ impl StreamEntry {
             match made {
                 Ok(made) => _ = self.add_consumer(made, Handover::Created, cx),
                 Err(error) => {
-                    let error = not_hosted(self, &name, &error, cx);
+                    let error = not_created(&name, &error, cx.out);
                     event = ShardEvent::Failed(self.key(), Some(name), error);
                 }
             }

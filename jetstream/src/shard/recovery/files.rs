@@ -504,7 +504,10 @@ impl Files {
                     .map_err(|error| Unusable::unreadable(path, &error))?
                     .ok_or_else(|| Unusable::Damaged(text(error)))
             }),
-            Err(error) if is_blank(&key) => Err(Unusable::Incomplete(text(error))),
+            // A consumer with an empty checksum was never synced, so its key may be torn.
+            Err(error) if is_blank(&key) || sum.is_empty() => {
+                Err(Unusable::Incomplete(text(error)))
+            }
             Err(error @ EncryptionError::BadKeySize) => Err(Unusable::Damaged(text(error))),
             // Another key of the operator may open it.
             Err(error) => Err(Unusable::Unreadable(text(error))),

@@ -155,7 +155,9 @@ impl StreamFiles {
         let dir = self.files.consumer_dir(&self.account, &self.name, name);
         let hash = NamedHash::new(&format!("{}/{name}", self.name));
         let sum = u64::from_be_bytes(hash.sum(&self.disk.read(&dir.join("meta.inf"))?));
-        Ok(self.disk.read(&dir.join("meta.sum"))? == format!("{sum:016x}").as_bytes())
+        let stored = self.disk.read(&dir.join("meta.sum"))?;
+        // A consumer gets its checksum with its first sync.
+        Ok(stored.is_empty() || stored == format!("{sum:016x}").as_bytes())
     }
 
     /// The state in a consumer's files.

@@ -14,6 +14,7 @@ use super::assets::offline::OfflineStream;
 use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
 use super::{Host, Level, Shard, StreamEntry};
 use crate::config::{RetentionPolicy, StreamConfig};
+use crate::consumer::store::files::was_never_synced;
 use crate::shard::assets::create::NewStream;
 use crate::shard::{ShardContext, StreamId, StreamKey};
 use crate::store::Store;
@@ -88,7 +89,8 @@ impl Starting {
 }
 
 /// Sets aside a consumer that can never run again, or else leaves it offline. A damaged consumer of
-/// an interest stream stays too: its messages would go with it.
+/// an interest stream stays too: its messages would go with it. If the consumer was never synced,
+/// a power loss has undone its creation, and only its messages stay.
 fn give_up_consumer(
     entry: &mut StreamEntry,
     name: &str,
@@ -96,11 +98,16 @@ fn give_up_consumer(
     cx: &mut ShardContext<'_>,
 ) {
     let label = format!("Consumer '{} > {} > {name}'", entry.account, entry.name);
+    let dir = cx.files.consumer_dir(&entry.account, &entry.name, name);
+    let is_interest = entry.stream.config().retention == RetentionPolicy::Interest;
+    let is_torn = matches!(was_never_synced(cx.files.disk().as_ref(), &dir), Ok(true));
+    if is_interest && is_torn {
+        entry.sync.kept.through = entry.stream.last_sequence();
+    }
+
     let stays = match error {
-        Unusable::Incomplete(_) => {
-            cx.files.may_be_elsewhere(&cx.files.consumer_dir(&entry.account, &entry.name, name))
-        }
-        Unusable::Damaged(_) => entry.stream.config().retention == RetentionPolicy::Interest,
+        Unusable::Incomplete(_) => cx.files.may_be_elsewhere(&dir),
+        Unusable::Damaged(_) => is_interest && !is_torn,
         Unusable::Unreadable(_) => true,
     };
     if !stays && let Ok(to) = cx.files.set_consumer_aside(&entry.account, &entry.name, name) {
