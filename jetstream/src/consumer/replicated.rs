@@ -52,7 +52,7 @@ pub enum ConsumerOp {
         /// The message.
         stream: StreamSequence,
     },
-    /// A pending message is forgotten where an acknowledgement would remove it or earlier ones.
+    /// A delivered message is forgotten where an acknowledgement would remove it or earlier ones.
     Dropped(StreamSequence),
     /// A run of deliveries begins, or goes on after a reset.
     Run {

@@ -194,7 +194,13 @@ impl Consumer {
             },
         };
 
-        if kind != Purged::Nothing {
+        if kind == Purged::Nothing {
+            // The purge may have taken messages that were delivered under a former filter.
+            if self.is_replica() && !self.propose_removed_redeliveries(turn) {
+                return false;
+            }
+            self.look_for_gone_exhausted(turn);
+        } else {
             if from.is_zero() && !self.drop_purged_skips(turn, first) {
                 return false;
             }
@@ -269,7 +275,7 @@ impl Consumer {
         let redelivered = progress.redelivered.range(part).map(|(stream, _)| *stream);
         gone.extend(redelivered.filter(|stream| !look || is_purged(stream)));
         let mut exhausted = if is_replica { gone.clone() } else { Vec::new() };
-        exhausted.retain(|it| !progress.pending.contains_key(it) && is_gone(&mut turn.store, *it));
+        exhausted.retain(|it| !progress.pending.contains_key(it));
         work_counter::count(gone.len());
 
         for stream in &gone {
@@ -281,7 +287,8 @@ impl Consumer {
         }
         if is_replica && self.retention == RetentionPolicy::WorkQueue {
             // The jobs of a former filter are still stored, and must not count as acknowledged.
-            for &job in gone.iter().filter(|job| !is_gone(&mut turn.store, **job)) {
+            let pending = gone.iter().filter(|job| exhausted.binary_search(job).is_err());
+            for &job in pending.filter(|job| !is_gone(&mut turn.store, **job)) {
                 self.store.drop_unacknowledged(job);
                 self.propose(ConsumerOp::Dropped(job));
             }
@@ -291,9 +298,13 @@ impl Consumer {
             // With the other policies an acknowledgement would release earlier messages.
             let is_first = self.progress.pending.range(..stream).next().is_none()
                 && self.progress.redelivered.range(..stream).next().is_none();
-            if is_first || self.config().ack_policy == AckPolicy::Explicit {
+            let releases_no_other = is_first || self.config().ack_policy == AckPolicy::Explicit;
+            if releases_no_other && is_gone(&mut turn.store, stream) {
                 // With sequence 0, followers only forget the count of redeliveries.
                 self.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
+            } else {
+                self.store.drop_unacknowledged(stream);
+                self.propose(ConsumerOp::Dropped(stream));
             }
         }
         for stream in gone {
