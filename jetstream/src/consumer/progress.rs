@@ -185,15 +185,12 @@ impl Progress {
         self.redelivered = self.redelivered.take_below(&last.next());
         self.unreached.clear();
         let highest = self.pending.values().map(|pending| pending.sequence).max();
-        match self.pending.last_key_value().zip(highest) {
-            Some(((stream, _), consumer)) => {
-                self.next_stream = stream.next();
-                self.next_consumer = consumer.next();
-            }
-            None => {
-                self.next_stream = self.floor.stream.next();
-                self.next_consumer = self.floor.consumer.next();
-            }
+        self.next_consumer = highest.unwrap_or(self.floor.consumer).next();
+
+        // The Go server resumes after the last pending message, and so repeats acknowledged messages.
+        self.next_stream = last.next();
+        if self.pending.is_empty() {
+            self.floor.stream = last;
         }
     }
 
@@ -291,7 +288,7 @@ mod tests {
         assert_eq!((floor(&ahead), ahead.next_stream.get()), ((7, 5), 6));
         let mut pending = progress(&[(3, 3), (4, 4), (6, 6)], (8, 8), (2, 2));
         pending.reconcile(5.into());
-        assert_eq!((pending.next_stream.get(), pending.next_consumer.get()), (5, 5));
+        assert_eq!((pending.next_stream.get(), pending.next_consumer.get()), (6, 5));
         assert_eq!(pending.pending.len(), 2);
         pending.check_invariants();
     }
