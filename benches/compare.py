@@ -46,6 +46,8 @@ JETSTREAM = [
 ]  # fmt: skip
 DEFAULTS_ONLY = [
     ("R3 at max_bytes of 16 MiB, 1 KiB", "r3", f"jspub replicas=3 size=1024 max_bytes={16 << 20} msgs=48000"),
+    ("R3 publish, compressed, 1 KiB", "r3", "jspub replicas=3 size=1024 compression=s2 msgs=64000"),
+    ("R3 jobs, as fast as possible", "r3", "jsjobs replicas=3 streams=20 rate=1000000 size=512 msgs=30000"),
     ("R1 replace objects of 200 KiB", "r1", f"jsobjects conns=4 size={200 << 10} msgs=500"),
     ("R3 replace objects of 200 KiB", "r3", f"jsobjects replicas=3 conns=4 size={200 << 10} msgs=200"),
 ]
@@ -83,12 +85,13 @@ GROUPS = [
 IDLE_CONNECTIONS = 900
 
 # Each workload: name, layout, arguments, and whether syncs are slowed. The rate is fixed, so latencies take the place of the time.
-JOB_LOAD = "jsjobs streams=20 rate=1000 size=512 msgs=8000"
+JOB_LOAD = "jsjobs streams=20 size=512"
 JOBS = [
-    ("R1 jobs", "r1", JOB_LOAD, False),
-    ("R1 jobs, 2 ms added to each sync", "r1", JOB_LOAD, True),
-    ("R3 jobs", "r3", f"{JOB_LOAD} replicas=3", False),
-    ("R3 jobs, 2 ms added to each sync", "r3", f"{JOB_LOAD} replicas=3", True),
+    ("R1 jobs, 1,000 a second", "r1", f"{JOB_LOAD} rate=1000 msgs=8000", False),
+    ("R1 jobs, 1,000 a second, 2 ms added to each sync", "r1", f"{JOB_LOAD} rate=1000 msgs=8000", True),
+    ("R3 jobs, 100 a second", "r3", f"{JOB_LOAD} replicas=3 rate=100 msgs=1500", False),
+    ("R3 jobs, 300 a second", "r3", f"{JOB_LOAD} replicas=3 rate=300 msgs=3000", False),
+    ("R3 jobs, 300 a second, 2 ms added to each sync", "r3", f"{JOB_LOAD} replicas=3 rate=300 msgs=3000", True),
 ]
 SLOW_SYNCS = b"""
 #include <sys/syscall.h>

@@ -148,7 +148,9 @@ impl Streams<'_> {
 }
 
 pub fn publish(arguments: &Arguments) -> Fallible<Load> {
-    let settings = json!({ "max_bytes": arguments.take("max_bytes", -1_i64)? });
+    let compression = arguments.take("compression", "none".to_owned())?;
+    let settings =
+        json!({ "max_bytes": arguments.take("max_bytes", -1_i64)?, "compression": compression });
     let streams = Streams { settings, ..Streams::new(arguments)? };
     let window = arguments.count("inflight", 1024)?;
     let (count, publishers) = (arguments.count("streams", 1)?, arguments.count("pubs", 1)?);

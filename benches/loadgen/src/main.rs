@@ -19,6 +19,7 @@
 //!
 //! jspub     streams=1 pubs=1 inflight=1024        acknowledged publishes, `pubs` for each stream
 //!           max_bytes=-1                          the limit of each stream
+//!           compression=none                      or s2; all messages have the same payload
 //! jskeys    inflight=1024                         puts into a bucket, each under a new key
 //! jsobjects conns=4                               each writer replaces its object of `size` bytes
 //! jsfetch   conns=1 batch=500                     one pull consumer, each message acknowledged
