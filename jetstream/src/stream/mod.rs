@@ -481,7 +481,7 @@ impl Stream {
             self.dedupe.expire(now);
         }
         if due(self.flow.deadline()) {
-            self.end_flow();
+            self.flow.pause();
         }
         if due(self.confirmations.deadline()) {
             self.sweep_confirmations(now);

@@ -4,7 +4,7 @@
 //! of them still needs a message.
 //!
 //! While a work queue has a steady [`Flow`] of messages, its removals share the log entry or the
-//! sync of the next message. The stream's timer ends the flow if none comes.
+//! sync of the next message. The stream's timer ends the wait if no message comes.
 
 use super::{QueueReaders, Stream};
 use crate::api::error::{ApiError, ErrorKind};

@@ -1,47 +1,53 @@
-//! Telling a steady flow of writes from occasional ones.
+//! Telling a steady flow of writes from occasional writes.
 //!
-//! Work that no client waits for can share the next log entry or sync. That pays only if one
-//! follows soon, so such work is deferred only during a steady flow.
+//! Work that no client waits for can share the next log entry or sync. That pays only if a write
+//! follows soon, so such work is deferred only during a steady flow. Writes arrive at random, so a
+//! flow outlasts a pause that is too long for the deferred work.
 
 use super::clock::ClockStep;
 use super::time::Timestamp;
 use std::time::Duration;
 
-/// The pause that ends a flow, and so the longest wait for its next write.
-const MAX_PAUSE: Duration = Duration::from_millis(250);
-/// How long a flow must have lasted to be steady.
+/// How long after a write deferred work waits for the next write.
+const MAX_WAIT: Duration = Duration::from_millis(250);
+/// A flow is steady when it has lasted this long, and ends with a pause of this length.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
 
-/// The times of the first and the last write of the current run of writes, if there is one.
+/// The current run of writes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Flow(Option<(Timestamp, Timestamp)>);
+pub struct Flow {
+    first: Timestamp,
+    last: Timestamp,
+    is_steady: bool,
+}
 
 impl Flow {
-    /// Records a write. After a pause, it begins a new flow.
+    /// Records a write. After a pause of a second, the write begins a new flow.
     pub fn record(&mut self, now: Timestamp) {
-        let first = match self.0 {
-            Some((first, last)) if now.saturating_since(last) < MAX_PAUSE => first.min(now),
-            _ => now,
-        };
-        self.0 = Some((first, now));
+        let continues = now.saturating_since(self.last) < STEADY_AFTER;
+        self.first = if continues { self.first.min(now) } else { now };
+        self.last = now;
+        self.is_steady = now.saturating_since(self.first) >= STEADY_AFTER;
     }
 
-    /// Whether the flow was steady at its last write.
+    /// Returns whether work may wait for the next write.
     pub fn is_steady(&self) -> bool {
-        self.0.is_some_and(|(first, last)| last.saturating_since(first) >= STEADY_AFTER)
+        self.is_steady
     }
 
-    /// When a steady flow ends unless another write comes. Deferred work is due then.
+    /// Returns when deferred work is due unless another write comes; `None` if no work may wait.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
-        let (_, last) = self.0?;
-        self.is_steady().then(|| last.saturating_add(MAX_PAUSE))
+        self.is_steady.then(|| self.last.saturating_add(MAX_WAIT))
+    }
+
+    /// Defers no work until the next write. Call this at the [`Flow::deadline`].
+    pub(crate) fn pause(&mut self) {
+        self.is_steady = false;
     }
 
     /// Shifts the times after a step of the wall clock.
     pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        if let Some((first, last)) = &mut self.0 {
-            step.shift([first, last]);
-        }
+        step.shift([&mut self.first, &mut self.last]);
     }
 }
 
@@ -50,17 +56,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flow_is_steady_after_a_second_without_a_pause() {
-        let at = |millis: i64| Timestamp::from_nanos(millis * 1_000_000);
+    fn a_flow_is_steady_after_a_second_and_outlasts_a_shorter_pause() {
+        let at = |millis: i64| Timestamp::from_nanos((60_000 + millis) * 1_000_000);
         let mut flow = Flow::default();
-        for millis in [100, 300, 500, 700, 900, 1_099] {
+        for millis in [100, 300, 900, 1_099] {
             flow.record(at(millis));
             assert_eq!(flow.deadline(), None);
         }
-
         flow.record(at(1_100));
         assert_eq!(flow.deadline(), Some(at(1_350)));
-        flow.record(at(1_350));
+
+        flow.pause();
+        assert_eq!(flow.deadline(), None);
+        flow.record(at(2_000));
+        assert_eq!(flow.deadline(), Some(at(2_250)));
+        flow.record(at(3_000));
         assert_eq!(flow.deadline(), None);
     }
 }

@@ -99,6 +99,16 @@ fn the_last_removal_and_commit_notice_follow_when_the_flow_ends() {
     assert_eq!(queue.committed(2, "S.c"), queue.committed(1, "S.c"));
 }
 
+/// At five random jobs a second, more than a quarter of the pauses exceed the wait of a removal.
+#[test]
+fn removals_are_deferred_again_right_after_a_short_pause() {
+    let mut queue = Queue::steady(json!({}));
+    queue.cluster.run_for(Duration::from_millis(600));
+    assert_eq!(queue.stored(), [0; 3]);
+    queue.run_jobs(1);
+    assert_eq!(queue.stored(), [1; 3]);
+}
+
 #[test]
 fn an_info_or_a_get_shows_no_acknowledged_job() {
     let mut queue = Queue::steady(json!({}));
