@@ -2,6 +2,7 @@
 //! key of a new block, and making room on a full disk.
 
 use super::FileStore;
+use super::record::NewRecord;
 use crate::config::DiscardPolicy;
 use crate::store::Access;
 use crate::store::error::StoreResult;
@@ -14,7 +15,10 @@ impl FileStore {
         match access {
             Access::Read(seq) => self.next_message(&SubjectFilter::All, seq.get()).map(drop),
             Access::Metadata(seq) => self.find_metadata(seq.get()).map(drop),
-            Access::Remove(seq) => self.load_for_request(seq.get()),
+            Access::Remove(seq) => {
+                self.prepare_key(NewRecord::tombstone(seq.get(), 0).encoded_len())?;
+                self.load_for_request(seq.get())
+            }
             Access::Sync(seq) if seq.get() <= self.syncs.durable() => Ok(()),
             Access::Sync(_) => {
                 self.meter.spend_slowly(0)?;
@@ -36,14 +40,7 @@ impl FileStore {
                     self.settle_purge()?;
                 }
 
-                if let Some(index) = self.missing_key()
-                    && self.failed.is_none()
-                    && !self.last_block_takes(*bytes)
-                {
-                    self.meter.spend_slowly(0)?;
-                    self.write_key_ahead(index)?;
-                }
-
+                self.prepare_key(*bytes)?;
                 if self.finds_room_slowly(*bytes) {
                     self.meter.spend_slowly(0)?;
                     self.sync_now()?;
@@ -51,6 +48,18 @@ impl FileStore {
                 self.load_for_limits(subject, *bytes)
             }
         }
+    }
+
+    /// Writes the key of the next block, if a record of that length would start the block.
+    fn prepare_key(&mut self, bytes: u64) -> StoreResult<()> {
+        if let Some(index) = self.missing_key()
+            && self.failed.is_none()
+            && !self.last_block_takes(bytes)
+        {
+            self.meter.spend_slowly(0)?;
+            self.write_key_ahead(index)?;
+        }
+        Ok(())
     }
 
     fn load_for_limits(&mut self, subject: &[u8], bytes: u64) -> StoreResult<()> {
