@@ -399,9 +399,8 @@ pub trait Store: Send {
     /// Whether a message of so many bytes would find room on the disk.
     fn has_room(&mut self, bytes: u64) -> bool;
 
-    /// Flushes, unless the disk is too full: then a flush or a sync reads blocks and waits for the
-    /// disk to make room. Returns whether they are spared that. They also report an error that this
-    /// has met.
+    /// Flushes without waiting for the disk. Returns `false` if the next flush or the start of a sync
+    /// will block, for example to free space on a full disk. Those calls also report any error.
     fn try_flush(&mut self) -> bool;
 
     /// Hands everything appended to the operating system, so that it survives a kill of the process.

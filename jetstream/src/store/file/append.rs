@@ -254,6 +254,13 @@ impl FileStore {
         Ok(())
     }
 
+    /// Returns whether [`FileStore::append_tombstone`] would wait for a sync.
+    pub(super) fn tombstone_waits(&self, seq: u64, timestamp: i64) -> bool {
+        let record = NewRecord::tombstone(seq, timestamp);
+        self.repeats_indexed_tail(&record)
+            || (self.missing_key().is_some() && !self.last_block_takes(record.encoded_len()))
+    }
+
     /// Whether a record is identical to the one that marks the end of the last block in an index
     /// file. Only tombstones can be written twice.
     fn repeats_indexed_tail(&self, record: &NewRecord<'_>) -> bool {

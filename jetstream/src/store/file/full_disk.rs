@@ -101,7 +101,10 @@ impl FileStore {
     pub(super) fn flush_if_room(&mut self) -> bool {
         let mut flush = || {
             self.writable()?;
-            if self.syncs.has_dropped() {
+            if self.syncs.has_dropped() && !self.last_is_recorded() {
+                if self.tombstone_waits(self.totals.last.seq, self.totals.last.timestamp) {
+                    return self.write_last(false).map(|_| false);
+                }
                 self.preserve_last_sequence()?;
             }
             self.write_last(false)
