@@ -74,10 +74,21 @@ impl GroupFiles {
         options: LogOptions,
         now: Timestamp,
     ) -> StoreResult<(GroupFiles, Recovered, Option<Snapshot>)> {
+        GroupFiles::open_with(options, None, now)
+    }
+
+    /// Does [`GroupFiles::open`]. A log in memory that has failed gets back its `kept` entries, and
+    /// keeps its snapshot.
+    pub(super) fn open_with(
+        options: LogOptions,
+        kept: Option<&[Record]>,
+        now: Timestamp,
+    ) -> StoreResult<(GroupFiles, Recovered, Option<Snapshot>)> {
         let location = LogLocation::new(&options);
         let is_in_files = options.storage == StorageType::File;
         let LogOptions { metadata, bootstrap, was_member, .. } = options;
-        if !is_in_files {
+        let starts_empty = !is_in_files && kept.is_none();
+        if starts_empty {
             prepare_memory_group(&location)
                 .map_err(|error| disk_error("create", &location.dir, &error))?;
         }
@@ -85,6 +96,10 @@ impl GroupFiles {
         let mark = MarkFile::open(&location)?;
         let synced = synced_through(votes.content(), mark.marked());
         let mut entries = Entries::open(&location, metadata, synced, now)?;
+        if let Some(kept @ [first, ..]) = kept {
+            entries.begin_after(first.entry.previous.index, now)?;
+            kept.iter().try_for_each(|record| entries.append(record, now))?;
+        }
         let (snapshots, found) = SnapshotFiles::open(&location)?;
         let start = snapshots.last();
         let found_entries = entries.find(start, now)?;
@@ -109,7 +124,7 @@ impl GroupFiles {
         let log_lost = (had_unsynced && !cache::has_survived(&location))
             || found_entries.is_incomplete
             || reached > end
-            || (has_voted && !is_in_files);
+            || (has_voted && starts_empty);
         if votes_lost || log_lost {
             promised.condition = promised.condition.with(Damage { mark: reached, votes_lost });
         }
@@ -210,6 +225,16 @@ impl GroupFiles {
             return Ok(PendingSync::SKIPPED);
         }
         self.start_sync(now)
+    }
+
+    /// Returns the entries after the snapshot if the log is in memory.
+    pub(super) fn entries_in_memory(&mut self, now: Timestamp) -> Option<Arc<[Record]>> {
+        if self.location.storage == StorageType::File {
+            return None;
+        }
+        // If an entry cannot be read, the log starts empty and counts as damaged.
+        let indexes = self.snapshots.last().index.next().0..=self.end.index.0;
+        indexes.map(|index| self.entries.read(Index(index), now).ok().flatten()).collect()
     }
 
     /// Has the next start count the unsynced entries as lost, also if only the process has ended.

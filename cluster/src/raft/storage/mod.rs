@@ -44,6 +44,7 @@ mod votes;
 use std::collections::VecDeque;
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jetstream::config::StorageType;
@@ -58,7 +59,8 @@ use jetstream::util::time::Timestamp;
 
 use self::group::{GroupFiles, Rest};
 use super::types::{
-    EntryKind, LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, Snapshot, WriteId,
+    EntryKind, LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Record, Recovered, Snapshot,
+    WriteId,
 };
 
 pub use self::reader::LogReader;
@@ -152,6 +154,8 @@ pub struct GroupLog {
     sync_interval: Option<Duration>,
     unsynced: Unsynced,
     failure: Option<StoreError>,
+    /// See [`GroupLog::kept_entries`].
+    kept: Option<Arc<[Record]>>,
     warnings: Vec<String>,
     state: StreamState,
     last_snapshot: Timestamp,
@@ -166,15 +170,17 @@ impl GroupLog {
     /// The directory is unusable or the keys do not decrypt it. Damage is not an error: `Recovered`
     /// reports it.
     pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupLog, Recovered)> {
-        GroupLog::open_with_snapshot(options, now).map(|(log, recovered, _)| (log, recovered))
+        GroupLog::open_with_snapshot(options, None, now).map(|(log, recovered, _)| (log, recovered))
     }
 
     /// Does [`GroupLog::open`], and also returns the snapshot that the log's entries follow.
+    /// `kept` has the [`GroupLog::kept_entries`] of a log that is reopened.
     pub(crate) fn open_with_snapshot(
         options: LogOptions,
+        kept: Option<&[Record]>,
         now: Timestamp,
     ) -> StoreResult<(GroupLog, Recovered, Option<Snapshot>)> {
-        let (mut files, recovered, snapshot) = GroupFiles::open(options, now)?;
+        let (mut files, recovered, snapshot) = GroupFiles::open_with(options, kept, now)?;
         let warnings = files.take_warnings();
         let log = GroupLog {
             settle_at: settle_at(&files, None, None, now),
@@ -188,6 +194,7 @@ impl GroupLog {
             reads: Vec::new(),
             taken: WriteId(0),
             failure: None,
+            kept: None,
             warnings,
         };
         Ok((log, recovered, snapshot))
@@ -339,13 +346,14 @@ impl GroupLog {
             now,
             settles,
             written: Ok(()),
+            kept: None,
             events: Vec::new(),
         })
     }
 
     /// Takes the files back from a completed job and returns its events.
     pub fn finish(&mut self, job: LogJob) -> Vec<LogEvent> {
-        let LogJob { mut files, written, events, settles, now, .. } = job;
+        let LogJob { mut files, written, kept, events, settles, now, .. } = job;
         self.warnings.extend(files.take_warnings());
         match written {
             Ok(()) => {
@@ -359,6 +367,7 @@ impl GroupLog {
             Err(error) => {
                 self.settle_at = None;
                 self.failure = Some(error);
+                self.kept = kept;
             }
         }
         events
@@ -384,6 +393,12 @@ impl GroupLog {
     /// The error that stopped the log, if any.
     pub fn failure(&self) -> Option<&StoreError> {
         self.failure.as_ref()
+    }
+
+    /// Returns the entries of a log in memory after a transient failure to write its votes or its
+    /// snapshot. The log must be reopened with those entries, because its owner keeps its state.
+    pub(crate) fn kept_entries(&self) -> Option<Arc<[Record]>> {
+        self.kept.clone()
     }
 
     /// Takes the warnings collected since the last call.
@@ -427,6 +442,8 @@ pub struct LogJob {
     /// The job's entries have come in a catch-up.
     is_refill: bool,
     written: StoreResult<()>,
+    /// See [`GroupLog::kept_entries`].
+    kept: Option<Arc<[Record]>>,
     events: Vec<LogEvent>,
 }
 
@@ -484,7 +501,9 @@ impl LogJob {
             self.written = self.files.settle(self.now);
         }
         if let Err(error) = &self.written {
-            if !error.is_passing() {
+            if error.is_passing() {
+                self.kept = self.files.entries_in_memory(self.now);
+            } else {
                 self.files.distrust_cache();
             }
             self.events.push(LogEvent::Failed(error.to_string()));

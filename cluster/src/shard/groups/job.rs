@@ -77,13 +77,19 @@ type Opened = (GroupLog, Recovered, Option<Arc<Snapshot>>);
 pub(crate) struct Opening {
     id: GroupId,
     options: LogOptions,
+    kept: Option<Arc<[Record]>>,
     now: Timestamp,
     opened: Option<StoreResult<Opened>>,
 }
 
 impl Opening {
     pub(crate) fn new(id: GroupId, options: LogOptions, now: Timestamp) -> Opening {
-        Opening { id, options, now, opened: None }
+        Opening { id, options, kept: None, now, opened: None }
+    }
+
+    /// Has the log start with the [`GroupLog::kept_entries`] of its predecessor.
+    pub(crate) fn with_entries(self, kept: Option<Arc<[Record]>>) -> Opening {
+        Opening { kept, ..self }
     }
 
     /// Returns the group's id.
@@ -108,7 +114,7 @@ impl Opening {
     }
 
     pub(crate) fn run(&mut self) {
-        self.opened = Some(open(self.options.clone(), self.now));
+        self.opened = Some(open(self.options.clone(), self.kept.as_deref(), self.now));
     }
 
     /// Returns the group id and the result.
@@ -119,8 +125,8 @@ impl Opening {
 }
 
 /// Opens a log, and reads the snapshot from which the group's state starts.
-fn open(options: LogOptions, now: Timestamp) -> StoreResult<Opened> {
-    let (log, recovered, snapshot) = GroupLog::open_with_snapshot(options, now)?;
+fn open(options: LogOptions, kept: Option<&[Record]>, now: Timestamp) -> StoreResult<Opened> {
+    let (log, recovered, snapshot) = GroupLog::open_with_snapshot(options, kept, now)?;
     Ok((log, recovered, snapshot.map(Arc::new)))
 }
 
@@ -143,14 +149,15 @@ mod tests {
     #[test]
     fn a_compacted_log_is_opened_with_its_snapshot() {
         let options = log_options("g");
-        let (mut log, recovered, _) = open(options.clone(), Timestamp::ZERO).expect("a new log");
+        let (mut log, recovered, _) =
+            open(options.clone(), None, Timestamp::ZERO).expect("a new log");
         let (last, data) = (Position::new(2, 20), Bytes::from_static(b"state"));
         let installed = Arc::new(Snapshot { last, peers: recovered.peers, data });
         log.write(LogWrite::Install(installed.clone()));
         let mut job = log.begin_last(Timestamp::ZERO).expect("a write");
         job.run();
         log.finish(job);
-        let (_, recovered, snapshot) = open(options, Timestamp::ZERO).expect("the same log");
+        let (_, recovered, snapshot) = open(options, None, Timestamp::ZERO).expect("the same log");
         assert_eq!((recovered.snapshot, snapshot), (last, Some(installed)));
     }
 }

@@ -398,7 +398,9 @@ impl Groups {
         }
         for id in self.failed.take_due(now) {
             if let Some(unopened) = self.opening.get(&id) {
-                self.work.push_reopening(Opening::new(id, unopened.options.clone(), wall));
+                let kept = self.groups.get(&id).and_then(|group| group.log.kept_entries());
+                let opening = Opening::new(id, unopened.options.clone(), wall);
+                self.work.push_reopening(opening.with_entries(kept));
             }
         }
     }
