@@ -359,3 +359,29 @@ fn the_followers_of_a_new_mirror_answer_no_gets_while_it_is_far_behind() {
     cluster.seconds(30);
     assert_eq!(answering(&cluster), 6);
 }
+
+/// A mirror has no duplicate window, so its replica needed no catch-up, and forgot its epochs.
+#[test]
+fn a_replica_that_returns_to_an_empty_mirror_knows_the_epochs() {
+    let mut cluster = with_copies(json!({}));
+    cluster.fill(0..3);
+    let (backup, chunks) = back_up(&mut cluster);
+    let follower = cluster.followers("M")[0];
+    cluster.take_down(follower);
+    cluster.fill(3..8);
+    cluster.seconds(30);
+    cluster.call_ok("STREAM.PURGE.M", Value::Null);
+    cluster.discard_log(Some("M"));
+    cluster.start(follower);
+    cluster.seconds(20);
+
+    cluster.mute(&["$JS.API.CONSUMER.CREATE."]);
+    cluster.make_leader("M", follower);
+    cluster.api(0, "STREAM.DELETE.S", "");
+    restore(&mut cluster, &backup["config"], &chunks);
+    cluster.fill(8..18);
+    cluster.mute(&[]);
+    cluster.seconds(40);
+    let info = cluster.api(0, "STREAM.INFO.M", "");
+    assert!(info["mirror"]["error"].to_string().contains("other messages"), "{info}");
+}

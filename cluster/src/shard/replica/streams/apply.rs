@@ -127,17 +127,16 @@ pub(super) fn awaits_blocks(
     })
 }
 
-/// Returns whether a replica may lack the message ids up to `last`, and has a leader that can send
-/// the ids.
-fn can_fetch_ids(
+/// Returns whether a replica may lack the epochs or message ids up to `last`, and has a leader that
+/// can send them.
+fn can_fetch_records(
     group: GroupId,
     stream: StreamId,
     last: StreamSequence,
     cx: &ClusterContext<'_>,
 ) -> bool {
-    let lacks_ids = |it: &Stream| it.config().duplicate_window > 0 && it.last_sequence() < last;
     let leader = cx.groups.raft(group).and_then(|raft| raft.leader());
-    cx.engine.stream(stream).is_some_and(lacks_ids)
+    cx.engine.stream(stream).is_some_and(|it| it.last_sequence() < last)
         && leader.is_some_and(|leader| leader != cx.own && cx.has_extensions(leader))
 }
 
@@ -255,8 +254,8 @@ impl StreamReplica {
         let Phase::Installing(installation) = &mut self.phase else { return };
         let Installation { snapshot, followed } = &mut **installation;
         let stream = self.stream;
-        if can_fetch_ids(self.id, stream, snapshot.last, cx) {
-            // The ids come with a catch-up, so an empty stream must leave a sequence to fetch.
+        if can_fetch_records(self.id, stream, snapshot.last, cx) {
+            // They come with a catch-up, so an empty stream must leave a sequence to fetch.
             snapshot.first = snapshot.first.min(snapshot.last);
         }
 
