@@ -174,6 +174,11 @@ impl PeerWindows {
         }
     }
 
+    /// Returns whether a transfer waits for the window of any peer.
+    pub(crate) fn is_any_full(&self) -> bool {
+        self.shared.0.lock().peers.values().any(|window| !window.waiting.is_empty())
+    }
+
     /// Records that bytes of a transfer to this server have arrived.
     pub(crate) fn record_received(&self, now: Time) {
         self.shared.0.lock().received_at = now + self.clock_offset;

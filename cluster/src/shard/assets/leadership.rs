@@ -316,6 +316,12 @@ impl Leadership {
         let Some(balancing) = self.balancing.as_mut().filter(|it| it.count_due <= now) else {
             return;
         };
+        // A new leader would restart a catch-up, and its election would wait behind the queued bytes.
+        if cx.groups.windows().is_any_full() {
+            balancing.from = now + BALANCE_AFTER;
+            balancing.until = balancing.from + BALANCE_FOR;
+            return;
+        }
         let groups = assets.replicas().count();
         balancing.count_due = now + COUNT_INTERVAL * (groups / GROUPS_PER_COUNT) as u32;
 
