@@ -170,7 +170,7 @@ impl BlockCache {
     }
 
     /// Whether the budget has had a round lately. The next round would evict a loaded block again.
-    fn is_under_pressure(&self) -> bool {
+    pub(super) fn is_under_pressure(&self) -> bool {
         self.budget.rounds() != self.activity.rounds_at_expiry
     }
 

@@ -108,6 +108,14 @@ impl FileStore {
     /// message it also needs the time of the next message.
     fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
         let block = &self.blocks[position];
-        block.has_tail_from(seq) || (block.first.seq != seq && self.can_read_cold(position, seq))
+        block.has_tail_from(seq)
+            || (!self.is_worth_loading_to_remove(position, seq)
+                && self.can_read_cold(position, seq))
+    }
+
+    /// The removal of a block's first message is mostly followed by that of the next messages.
+    /// Under pressure, a round would evict the block before then.
+    pub(super) fn is_worth_loading_to_remove(&self, position: usize, seq: u64) -> bool {
+        self.blocks[position].first.seq == seq && !self.cache.is_under_pressure()
     }
 }

@@ -303,9 +303,7 @@ impl FileStore {
             return Ok(Some((removed, outline.timestamp, outline.ttl())));
         }
 
-        // A limit that removes a block's first message mostly goes on to remove the next ones, so
-        // the block is loaded.
-        let cold = if why != Removal::Request && self.blocks[position].first.seq == seq {
+        let cold = if why != Removal::Request && self.is_worth_loading_to_remove(position, seq) {
             None
         } else {
             self.read_cold(position, seq)

@@ -167,3 +167,26 @@ fn under_pressure_only_the_first_search_loads_the_last_block() {
     let found = rig.store().load_next(&filter("s.10"), seq(11)).unwrap();
     assert_eq!(found.sequence(), seq(201));
 }
+
+/// Each publish loaded the first block, which the next round evicted again.
+#[test]
+fn under_pressure_a_stream_at_its_limit_loads_no_block_for_a_publish() {
+    let mut rig = Rig::small(BLOCK_BYTES, |config| config.max_msgs = 250);
+    fill(&mut rig, 250);
+    rig.store().sync().unwrap();
+    let memory = budget(&mut rig);
+    let mut of_others = memory.charge(Purpose::Blocks);
+    of_others.set(memory.limit());
+    assert!(memory.begin_round(rig.time()));
+
+    for _ in 0..5 {
+        rig.store().release_to(100_000, None);
+        let read = rig.bytes_read_by(|rig| {
+            let access =
+                crate::store::Access::Publish { subject: b"foo", bytes: 10_033, last_of: None };
+            rig.store().load_for(&access).unwrap();
+            fill(rig, 1);
+        });
+        assert!(read < BLOCK_BYTES / 2, "{read} bytes");
+    }
+}
