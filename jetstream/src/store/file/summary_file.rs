@@ -22,10 +22,10 @@ use crate::store::RandomSource;
 use crate::util::s2;
 
 const PREFIX_LEN: usize = 8;
-/// A part may take a quarter of the length of its block's records, within these bounds. A longer one saves little,
-/// and is not written.
+/// A part may take the length of its block's records, within these bounds. Even a long summary is
+/// needed, because searches read all of a block that has no index.
 const MIN_ALLOWED_BYTES: u64 = 4 << 10;
-const MAX_ALLOWED_BYTES: u64 = MAX_BLOCK_SIZE / 4;
+const MAX_ALLOWED_BYTES: u64 = MAX_BLOCK_SIZE;
 /// Bounds what a forged part can make us allocate.
 const MAX_CONTENT_BYTES: usize = MAX_BLOCK_SIZE as usize;
 
@@ -46,7 +46,10 @@ pub(super) fn build(
     random: &mut dyn RandomSource,
 ) -> Option<Vec<u8>> {
     let head = seal(head, block, random)?;
-    let table = table.and_then(|table| seal(table, block, random)).unwrap_or_default();
+    // No search needs the table, and reading a long table saves little.
+    let max_table_bytes = (allowed_bytes(block) / 4).max(MIN_ALLOWED_BYTES);
+    let table = table.and_then(|table| seal(table, block, random));
+    let table = table.filter(|it| it.len() as u64 <= max_table_bytes).unwrap_or_default();
     let mut file = Vec::new();
     append_pair(&mut file, &head, &table);
     Some(file)
@@ -160,7 +163,7 @@ pub(super) fn read_sealed(
 }
 
 fn allowed_bytes(block: &Block) -> u64 {
-    (block.raw_len / 4).clamp(MIN_ALLOWED_BYTES, MAX_ALLOWED_BYTES)
+    block.raw_len.clamp(MIN_ALLOWED_BYTES, MAX_ALLOWED_BYTES)
 }
 
 /// The stored form of a part or an extent; `None` if it is too long.

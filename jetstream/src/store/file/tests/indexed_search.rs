@@ -487,3 +487,18 @@ fn a_reader_that_follows_the_writer_needs_only_the_new_records() {
     let read = rig.bytes_read_by(|rig| assert!(rig.store().load(seq(500)).unwrap().is_some()));
     assert!(read < 17 << 10, "{read} bytes");
 }
+
+#[test]
+fn blocks_of_small_messages_with_random_subjects_get_an_index() {
+    let mut rig = Rig::small(256 << 10, |_| {});
+    (rig.cache_bytes, rig.summaries_from) = (256 << 10, 0);
+    rig.reopen();
+    let mut random = TestRandom(1);
+    for _ in 0..10_000 {
+        let id = String::from_iter((0..36).map(|_| char::from(b'a' + random.below(26) as u8)));
+        store(&mut rig, &format!("k.{id}"), b"x");
+    }
+    rig.sum_up();
+    rig.reopen();
+    assert!(rig.store().index_of(0).unwrap().is_some());
+}
