@@ -76,7 +76,11 @@ impl FileStore {
             return Ok(message);
         }
 
+        let was_loaded = self.blocks.get(position).is_some_and(|block| block.is_loaded());
         self.load_block(position)?;
+        if !was_loaded {
+            self.keep_unpacked_window(position, seq);
+        }
         for last_try in [false, true] {
             let Some(block) = self.blocks.get_mut(position).filter(|b| b.is_live(seq)) else {
                 break;

@@ -121,7 +121,13 @@ impl Block {
 impl FileStore {
     /// Reads a live record without loading its block, if that is the cheaper way and all goes well.
     pub(super) fn read_cold(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
-        let block = self.blocks.get(position).filter(|block| block.is_cold(seq))?;
+        let block = self.blocks.get(position)?;
+        if block.packed && block.loaded.is_none() {
+            return self.cache.find(block.index, seq, self.now);
+        }
+        if !block.is_cold(seq) {
+            return None;
+        }
         if let Some(record) = self.cache.find(block.index, seq, self.now) {
             return Some(record);
         }
@@ -236,6 +242,20 @@ impl FileStore {
         }
         self.cache.add_window(window, self.now);
         self.cache.find(index, seq, self.now)
+    }
+
+    /// Copies the window that begins with `seq` from a compressed block that was just loaded, if the
+    /// next round of the budget may evict the block. The file cannot be read in pieces.
+    pub(super) fn keep_unpacked_window(&mut self, position: usize, seq: u64) {
+        if self.cache.is_under_pressure()
+            && let Some(block) = self.blocks.get_mut(position).filter(|block| block.packed)
+            && let Some(loaded) = &mut block.loaded
+            && let Some(start) = loaded.record_offset(seq)
+            && let Some(rest) = loaded.contiguous().get(start..)
+        {
+            let piece = rest.get(..WINDOW as usize).unwrap_or(rest).to_vec();
+            self.cache.add_window(Window::new(block.index, piece, &block.hash, self.now), self.now);
+        }
     }
 
     /// The bytes of a block from `start` to `end`, in the clear.

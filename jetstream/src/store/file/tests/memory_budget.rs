@@ -190,3 +190,24 @@ fn under_pressure_a_stream_at_its_limit_loads_no_block_for_a_publish() {
         assert!(read < BLOCK_BYTES / 2, "{read} bytes");
     }
 }
+
+/// Each message cost the decompression of a block, which the next round evicted again.
+#[test]
+fn under_pressure_the_reader_of_a_compressed_block_keeps_a_window() {
+    let s2 = crate::config::StoreCompression::S2;
+    let mut rig = Rig::small(BLOCK_BYTES, |config| config.compression = s2);
+    fill(&mut rig, 250);
+    rig.sum_up();
+    rig.store().release_to(0, None);
+    assert!(rig.store().blocks[0].packed);
+    let memory = budget(&mut rig);
+    let mut of_others = memory.charge(Purpose::Blocks);
+    of_others.set(memory.limit());
+    assert!(memory.begin_round(rig.time()));
+
+    assert!(rig.bytes_read_by(|rig| assert_readable(rig, 1)) > 0);
+    for number in 2..20 {
+        rig.store().release_to(BLOCK_BYTES * 3 / 4, None);
+        assert_eq!(rig.bytes_read_by(|rig| assert_readable(rig, number)), 0);
+    }
+}
