@@ -148,7 +148,7 @@ impl NumPending {
 }
 
 impl Consumer {
-    fn count_from(&self, from: StreamSequence) -> Count {
+    pub(super) fn count_from(&self, from: StreamSequence) -> Count {
         let last_per_subject = self.config().deliver_policy == DeliverPolicy::LastPerSubject;
         Count {
             from,

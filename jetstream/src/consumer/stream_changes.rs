@@ -5,7 +5,8 @@ use super::delivery::load_known;
 use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
 use super::replicated::ConsumerOp;
 use super::{Consumer, Turn};
-use crate::config::{AckPolicy, RetentionPolicy};
+use crate::config::{AckPolicy, DeliverPolicy, RetentionPolicy};
+use crate::store::ListedMessages;
 use crate::store::filter::BYTES_OF_A_MATCH;
 use crate::store::lease::StoreRef;
 use crate::store::read_budget::quickly;
@@ -101,8 +102,8 @@ impl Consumer {
 
     /// Many messages went away at once, from the start of the stream or anywhere in it. False if
     /// the call must be repeated before anything else happens to consumer or stream: many pending
-    /// messages are checked in parts.
-    pub fn removed_many(&mut self, turn: &mut Turn<'_>) -> bool {
+    /// messages are checked in parts. `is_listed` says that [`Consumer::purged`] has had the messages.
+    pub fn removed_many(&mut self, turn: &mut Turn<'_>, is_listed: bool) -> bool {
         if self.is_silent() {
             self.removal_cursor = StreamSequence::ZERO;
             return true;
@@ -113,7 +114,9 @@ impl Consumer {
         self.forget_removed_redeliveries(turn);
         let is_done = self.check_floor(turn);
         if is_done {
-            self.recount(turn);
+            if !is_listed {
+                self.recount(turn);
+            }
             self.look_for_gone_exhausted(turn);
         }
         self.check_invariants();
@@ -173,12 +176,13 @@ impl Consumer {
 
     /// The stream was purged: all of it, or messages of `purged` only, of which `first` is the
     /// first that is left, or comes next. False if the call must be repeated, as for
-    /// [`Consumer::removed_many`].
+    /// [`Consumer::removed_many`]. The `listed` messages replace a count that would take long.
     pub fn purged(
         &mut self,
         turn: &mut Turn<'_>,
         purged: Option<&str>,
         first: StreamSequence,
+        listed: Option<&ListedMessages>,
     ) -> bool {
         let from = std::mem::take(&mut self.removal_cursor);
         if self.is_silent() {
@@ -193,6 +197,18 @@ impl Consumer {
                 other => (other, state.first_seq),
             },
         };
+
+        // A quick count may have seen this purge already, while handling an earlier removal.
+        let uses_list = listed.is_some()
+            && self.config().deliver_policy != DeliverPolicy::LastPerSubject
+            && self.count_from(self.progress.next_stream).takes_long(&turn.store);
+        if uses_list && from.is_zero() && kind != Purged::Nothing {
+            // The consumer may skip messages whose removal it has yet to hear of.
+            self.is_count_stale |= self.progress.next_stream < first;
+            for (sequence, subject) in listed.into_iter().flatten() {
+                self.uncount_removed(*sequence, subject);
+            }
+        }
 
         if kind == Purged::Nothing {
             // The purge may have taken messages that were delivered under a former filter.
@@ -212,7 +228,9 @@ impl Consumer {
         }
 
         self.forget_removed_redeliveries(turn);
-        self.recount(turn);
+        if !uses_list {
+            self.recount(turn);
+        }
         self.check_invariants();
         true
     }

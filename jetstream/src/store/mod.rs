@@ -204,6 +204,9 @@ pub struct PurgeRequest {
     pub keep: u64,
 }
 
+/// The sequences and subjects of the messages that a purge has removed.
+pub type ListedMessages = Box<[(StreamSequence, Bytes)]>;
+
 /// Something the store asks its driver to do or to account for.
 ///
 /// Effects are queued in the order in which they came about.
@@ -233,6 +236,9 @@ pub enum StoreEffect {
         /// Bytes accounted for them.
         bytes: u64,
     },
+    /// The messages in the [`StoreEffect::RemovedMany`] of a purge, or no messages if the purge has
+    /// no such effect. A large file store lists a small purge, so that consumers need not recount.
+    Listed(ListedMessages),
     /// The bytes held changed without a message coming or going: negative when the store stops,
     /// positive when a recovered store is taken into the account's usage.
     Usage {

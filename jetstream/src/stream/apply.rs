@@ -497,11 +497,12 @@ impl Stream {
                 self.record_removed(bytes);
                 self.outbox.push(StreamEffect::Removed { sequence, subject });
             }
-            StoreEffect::RemovedMany { messages, bytes } => {
+            StoreEffect::RemovedMany { bytes, .. } => {
                 self.record_removed(bytes);
-                let first = self.store.fast_state().first_seq;
-                self.outbox.push(StreamEffect::RemovedMany { messages, first });
+                self.outbox.push(StreamEffect::RemovedMany { is_listed: false });
             }
+            // Without its purge, the list is of no use: consumers recount.
+            StoreEffect::Listed(_) => {}
             StoreEffect::Usage { bytes } => self.outbox.add_usage(bytes),
             StoreEffect::ProposeExpiry(expired) => self.propose_expiry(expired),
             StoreEffect::ProposeRemoval { sequence } => self.expired.push_back(sequence),
@@ -528,7 +529,7 @@ impl Stream {
         }
     }
 
-    fn record_removed(&mut self, bytes: u64) {
+    pub(super) fn record_removed(&mut self, bytes: u64) {
         self.incidents.made_room();
         self.removed_bytes = self.removed_bytes.saturating_add(bytes);
         self.outbox.add_usage(-signed(bytes));

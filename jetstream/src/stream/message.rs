@@ -3,6 +3,7 @@
 use crate::admission::Cause;
 use crate::api::error::ApiError;
 use crate::intervention::Intervention;
+use crate::store::ListedMessages;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
 use crate::types::StreamSequence;
@@ -140,10 +141,8 @@ pub enum StreamEffect {
     },
     /// Many messages were removed at once: consumers must recount their pending messages.
     RemovedMany {
-        /// The number of removed messages.
-        messages: u64,
-        /// The first sequence that is left.
-        first: StreamSequence,
+        /// The preceding [`StreamEffect::Purged`] has listed the messages, so the counts are right.
+        is_listed: bool,
     },
     /// A purge was carried out: consumers move to what is left.
     Purged {
@@ -155,6 +154,8 @@ pub enum StreamEffect {
         matching_first: StreamSequence,
         /// The last sequence of the stream.
         last: StreamSequence,
+        /// The purged messages that no [`StreamEffect::Removed`] has reported, if they are known.
+        listed: Option<ListedMessages>,
     },
     /// Publish this advisory in the stream's account if there is interest.
     Advisory {

@@ -169,13 +169,17 @@ impl Stream {
         // Consumers learn of the purge before its bulk removal, which they would take for the work
         // of a limit and report each unacknowledged message as terminated.
         let mut in_bulk = Vec::new();
+        let mut listed = None;
         for effect in effects {
             match effect {
-                StoreEffect::RemovedMany { .. } if messages.is_ok() => in_bulk.push(effect),
+                StoreEffect::RemovedMany { bytes, .. } if messages.is_ok() => in_bulk.push(bytes),
+                StoreEffect::Listed(messages) => listed = Some(messages),
                 _ => self.take_store_effect(effect),
             }
         }
         let messages = messages?;
+        // Corrupt messages that the purge has found are a further bulk removal.
+        let is_listed = in_bulk.len() == 1 && listed.as_ref().is_some_and(|it| !it.is_empty());
 
         let state = self.store.fast_state();
         // A purge beyond the last sequence advances it.
@@ -185,9 +189,11 @@ impl Stream {
             stream_first: state.first_seq,
             matching_first,
             last: state.last_seq,
+            listed,
         });
-        for effect in in_bulk {
-            self.take_store_effect(effect);
+        for bytes in in_bulk {
+            self.record_removed(bytes);
+            self.outbox.push(StreamEffect::RemovedMany { is_listed });
         }
         self.drain_store();
         Ok(messages)

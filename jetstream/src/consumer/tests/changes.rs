@@ -319,7 +319,7 @@ fn many_removed_messages_are_counted_anew_and_not_awaited() {
     fixture.take_events();
     fixture.store.compact(6.into()).expect("compacted");
     while fixture.store.poll_effect().is_some() {}
-    fixture.turn(|consumer, turn| consumer.removed_many(turn));
+    fixture.turn(|consumer, turn| consumer.removed_many(turn, false));
     let info = fixture.info();
     assert_eq!((info.num_ack_pending, info.num_pending), (0, 5));
     assert_eq!(fixture.take_events().len(), 3);

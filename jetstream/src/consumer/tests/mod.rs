@@ -96,7 +96,7 @@ pub(super) fn purged(consumer: &mut Consumer, turn: &mut Turn<'_>, subject: Opti
         .expect("a state")
         .first;
     let first = if left.is_zero() { state.last_seq.next() } else { left };
-    while !consumer.purged(turn, subject, first) {}
+    while !consumer.purged(turn, subject, first, None) {}
 }
 
 pub(super) fn stream(change: impl FnOnce(&mut StreamConfig)) -> StreamConfig {
@@ -298,7 +298,7 @@ impl Fixture {
                     self.turn(|consumer, turn| consumer.removed(turn, sequence, &subject));
                 }
                 StoreEffect::RemovedMany { .. } => {
-                    self.turn(|consumer, turn| consumer.removed_many(turn));
+                    self.turn(|consumer, turn| consumer.removed_many(turn, false));
                 }
                 _ => {}
             }

@@ -410,7 +410,7 @@ fn given_up_messages_are_forgotten_when_the_stream_drops_them() {
     let mut fixture = given_up();
     fixture.store.compact(6.into()).expect("compacted");
     fixture.pass_on(None);
-    fixture.turn(|consumer, turn| consumer.removed_many(turn));
+    fixture.turn(|consumer, turn| consumer.removed_many(turn, false));
     is_forgotten(&mut fixture);
     let mut fixture = given_up();
     fixture.store.purge().expect("purged");

@@ -158,14 +158,14 @@ impl StreamEntry {
                     cost += COST_OF_REMOVAL * self.consumers.matching(&subject, &mut notify);
                     cost += self.consumers.formerly_matching(&subject, notify);
                 }
-                StreamEffect::RemovedMany { .. } => {
-                    self.notifications.begin_removal(Removal::Unknown, &self.consumers);
+                StreamEffect::RemovedMany { is_listed } => {
+                    self.notifications.begin_removal(Removal::Bulk { is_listed }, &self.consumers);
                 }
-                StreamEffect::Purged { filter, matching_first, last, .. } => {
+                StreamEffect::Purged { filter, matching_first, last, listed, .. } => {
                     // No matching message is left, so the next one follows the stream's last.
                     let first = if matching_first.is_zero() { last.next() } else { matching_first };
                     self.notifications
-                        .begin_removal(Removal::Purge { filter, first }, &self.consumers);
+                        .begin_removal(Removal::Purge { filter, first, listed }, &self.consumers);
                 }
                 StreamEffect::Advisory { subject, json } => {
                     if cx.out.has_interest(account, subject.as_bytes()) {

@@ -4,19 +4,18 @@ use crate::config::RetentionPolicy;
 use crate::consumer::Turn;
 use crate::consumer::index::filters as filters_of;
 use crate::shard::{ConsumerId, ConsumerSet};
+use crate::store::ListedMessages;
 use crate::store::filter::{BYTES_OF_A_MATCH, SubjectFilter};
 use crate::stream::Stream;
 use crate::types::StreamSequence;
 
 /// Many messages that were removed at once.
 pub(super) enum Removal {
-    Unknown,
+    /// `is_listed` says that a preceding purge has listed the messages.
+    Bulk { is_listed: bool },
     /// Messages matching `filter` were purged; `first` is the first remaining match, or the next
     /// sequence.
-    Purge {
-        filter: SubjectFilter,
-        first: StreamSequence,
-    },
+    Purge { filter: SubjectFilter, first: StreamSequence, listed: Option<ListedMessages> },
 }
 
 /// What a stream's consumers have not been notified of.
@@ -60,11 +59,13 @@ impl Notifications {
 
         let mut cost = consumer.deliveries_under_way() + consumer.cost_of_filters(&turn.store);
         let is_done = match removal {
-            Removal::Unknown => consumer.removed_many(turn),
-            Removal::Purge { filter, first } => {
+            Removal::Bulk { is_listed } => consumer.removed_many(turn, *is_listed),
+            Removal::Purge { filter, first, listed } => {
                 let subject = filter.as_subject().and_then(|it| std::str::from_utf8(it).ok());
                 cost += subject.map_or(0, str::len) / BYTES_OF_A_MATCH;
-                consumer.purged(turn, subject, *first)
+                let subjects = listed.iter().flatten().map(|(_, subject)| subject);
+                cost += subjects.map(|it| consumer.cost_of_match(it)).sum::<usize>();
+                consumer.purged(turn, subject, *first, listed.as_ref())
             }
         };
         if !is_done {
@@ -122,7 +123,7 @@ mod tests {
         for (id, name) in [(1, "a"), (2, "b"), (3, "c")] {
             set.insert(entry(id, name, false));
         }
-        notifications.begin_removal(Removal::Unknown, &set);
+        notifications.begin_removal(Removal::Bulk { is_listed: false }, &set);
         set.remove(ConsumerId::new(2));
         let (store, visible, now) = (&mut store(), StreamSequence::ZERO, Timestamp::ZERO);
         let mut turn =

@@ -27,6 +27,8 @@ use crate::util::time::Timestamp;
 /// A purge of more messages from the start of a stream drops whole blocks, without the tombstones
 /// for which a full disk has no room.
 const MAX_PURGED_SINGLY: u64 = 1_000;
+/// The most messages in a [`StoreEffect::Listed`]. A store with no more messages is quickly counted.
+const MAX_LISTED: u64 = 1_000;
 /// A purge of more messages from one block reads the block's table instead of their records.
 const MAX_READ_SINGLY: usize = 8;
 /// The same limit for a block without a table, which has to be loaded instead.
@@ -229,7 +231,10 @@ impl FileStore {
             None if request.keep > 0 => 0,
             None => u64::MAX,
         };
+        let is_listed =
+            !request.filter.is_all() && wanted <= MAX_LISTED && self.totals.messages > MAX_LISTED;
         if wanted == 0 {
+            self.effects.extend(is_listed.then(|| StoreEffect::Listed(Box::default())));
             return Ok(0);
         }
         if request.filter.is_all()
@@ -249,6 +254,7 @@ impl FileStore {
 
         let (mut messages, mut bytes) = (0u64, 0u64);
         let mut last_removed = 0u64;
+        let mut listed = Vec::new();
         let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
         let Totals { messages: mut held, first, .. } = self.totals;
         // The matches that turn out to be damaged, each at the lowest sequence that it can have.
@@ -277,6 +283,10 @@ impl FileStore {
                     messages += 1;
                     bytes += removed.bytes;
                     last_removed = seq;
+                    if is_listed {
+                        // A slice would keep its whole block in memory.
+                        listed.push((seq.into(), Bytes::copy_from_slice(&removed.subject)));
+                    }
                 }
             }
             // Removals only append blocks, so the position stays valid.
@@ -286,14 +296,16 @@ impl FileStore {
         match messages {
             0 => {}
             1 => {
-                let subject = request.filter.as_subject().unwrap_or_default();
-                self.effects.push_back(StoreEffect::Removed {
-                    sequence: StreamSequence::new(last_removed),
-                    subject: Bytes::copy_from_slice(subject),
-                    bytes,
+                let (sequence, subject) = listed.pop().unwrap_or_else(|| {
+                    let filter = request.filter.as_subject().unwrap_or_default();
+                    (StreamSequence::new(last_removed), Bytes::copy_from_slice(filter))
                 });
+                self.effects.push_back(StoreEffect::Removed { sequence, subject, bytes });
             }
             _ => self.effects.push_back(StoreEffect::RemovedMany { messages, bytes }),
+        }
+        if is_listed {
+            self.effects.push_back(StoreEffect::Listed(listed.into()));
         }
         self.tidy()?;
         Ok(messages)

@@ -46,6 +46,7 @@ fn consumers_are_told_where_a_rollup_leaves_them() {
             stream_first: sequence(2),
             matching_first: sequence(4),
             last: sequence(4),
+            listed: None,
         }]
     );
 }
