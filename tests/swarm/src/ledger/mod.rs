@@ -321,6 +321,11 @@ impl Ledger {
         events.chain(self.syncs_late.then_some("sync_interval")).collect()
     }
 
+    /// Whether a fault has damaged the files of a majority of a stream's replicas.
+    pub(crate) fn has_lost_files(&self, name: &str) -> bool {
+        self.streams.get(name).is_some_and(|stream| stream.lifetime.damaged.is_some())
+    }
+
     /// A stream, and all streams that it has ever copied from, directly or not.
     fn with_origins(&self, name: &str) -> Vec<&Stream> {
         let Some(stream) = self.streams.get(name) else { return Vec::new() };

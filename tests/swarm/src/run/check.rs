@@ -172,6 +172,7 @@ impl Runner<'_> {
         self.restart_failed_servers();
         for server in 0..self.servers {
             if let Some(problem) = self.deployment.health_problem(server) {
+                self.accept_loss(&problem)?;
                 return Err(Violation::new(
                     Kind::NotHealed,
                     "",

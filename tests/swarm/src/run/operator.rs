@@ -47,6 +47,23 @@ impl Runner<'_> {
         self.put_stream("STREAM.UPDATE", name, config)
     }
 
+    /// Follows the runbook if the health `problem` says that no replica has a stream's messages, and
+    /// the faults explain that loss. Such a stream waits for the operator, who may have the files.
+    pub(super) fn accept_loss(&mut self, problem: &str) -> Checked {
+        for name in self.ledger.stream_names() {
+            let waits = format!("> {name}' is not current: stream catching up: no replica has");
+            if problem.contains(&waits)
+                && self.ledger.has_lost_files(&name)
+                && let Some(config) = self.configs.get(&name)
+            {
+                let mut metadata = config["metadata"].clone();
+                metadata["loss_accepted"] = self.now().as_millis().to_string().into();
+                self.update_stream(&name, &json!({ "metadata": metadata }))?;
+            }
+        }
+        Ok(())
+    }
+
     fn put_stream(&mut self, api: &str, name: &str, config: Value) -> Checked {
         self.ledger.request_stream(name, &config);
         let (outcome, _) = self.call(&format!("{api}.{name}"), &config)?;
