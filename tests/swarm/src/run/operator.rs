@@ -38,7 +38,8 @@ impl Runner<'_> {
         let retention =
             |config: &Value| config["retention"].as_str().unwrap_or("limits").to_owned();
         let (before, config) = (retention(config), merged(config.clone(), changes));
-        if retention(&config) != before {
+        // The server refuses to change the retention of a work queue.
+        if retention(&config) != before && before != "workqueue" {
             self.ledger.change_retention(name, self.deployment.now());
         }
         if changes["num_replicas"].is_u64() || changes["placement"].is_object() {
