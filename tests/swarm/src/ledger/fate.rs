@@ -157,7 +157,17 @@ impl<'a> Judge<'a> {
             && consumer.exists_since.is_some()
             && consumer.configs.always(|rules| rules.reads_backlog)
             && present.is_some();
-        if !is_backlog && !is_older(consumer, message) {
+        // A restart can undo a purge whose sync has failed, after the consumer has moved on.
+        let may_be_purged = stream.removals.iter().any(|removal| {
+            removal.outcome == Outcome::Unknown
+                && removal.rollup.is_none()
+                && message.sent <= removal.sent
+                && sequence.is_none_or(|sequence| removal.sequences.contains(&sequence))
+                && matches(&removal.filter, &message.subject)
+        });
+        if may_be_purged {
+            Err("a request or limit may have come first")
+        } else if !is_backlog && !is_older(consumer, message) {
             Err("the consumer may be later")
         } else if !selects(consumer, message, sequence) {
             Err("a filter or reset may have skipped it")

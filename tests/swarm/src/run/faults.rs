@@ -70,8 +70,15 @@ impl Runner<'_> {
 
     fn begin_fault(&mut self, server: usize, step: &FaultStep) {
         let (fault, stream) = (step.kind, step.stream.as_str());
-        let is_damage =
-            matches!(fault, Fault::Wipe | Fault::FlipBit | Fault::RemoveFile | Fault::EmptyFile);
+        let is_damage = match fault {
+            Fault::Wipe | Fault::FlipBit | Fault::RemoveFile | Fault::EmptyFile => true,
+            // A server that has yet to open the stream creates a new directory, and reports the loss.
+            Fault::MissingDirectory => {
+                self.deployment.accepts_clients(server)
+                    && self.deployment.health_problem(server).is_some()
+            }
+            _ => false,
+        };
         let is_allowed = match fault {
             Fault::CopyDirectory => self.ledger.is_unreplicated(stream),
             Fault::OlderDirectory => {
@@ -122,6 +129,7 @@ impl Runner<'_> {
             }
             Fault::FullDisk => return self.ledger.add_event("full disk"),
             Fault::ReadError => return self.ledger.add_event("read error"),
+            Fault::MissingDirectory if is_damage => (Loss::Files(stream), "missing file", end),
             Fault::MissingDirectory => return self.ledger.add_event("missing directory"),
             // A follower takes the delayed heartbeats of its leader for current.
             Fault::SlowLink => return self.ledger.allow_stale_reads(),
