@@ -182,8 +182,11 @@ fn under_pressure_a_stream_at_its_limit_loads_no_block_for_a_publish() {
     for _ in 0..5 {
         rig.store().release_to(100_000, None);
         let read = rig.bytes_read_by(|rig| {
-            let access =
-                crate::store::Access::Publish { subject: b"foo", bytes: 10_033, last_of: None };
+            let access = crate::store::Access::Publish {
+                subject: b"foo"[..].into(),
+                bytes: 10_033,
+                last_of: None,
+            };
             rig.store().load_for(&access).unwrap();
             fill(rig, 1);
         });
