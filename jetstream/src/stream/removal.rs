@@ -178,6 +178,8 @@ impl Stream {
             }
         }
         let messages = messages?;
+        // If another job has the store already, a count may see a purge before its consumer does.
+        let listed = listed.filter(|_| !self.store.is_leased());
         // Corrupt messages that the purge has found are a further bulk removal.
         let is_listed = in_bulk.len() == 1 && listed.as_ref().is_some_and(|it| !it.is_empty());
 

@@ -334,7 +334,7 @@ impl StreamEntry {
                 // With a sync interval, a removal waits for its write, but not for any sync.
                 let waits_for_disk = self.stream.config().storage == StorageType::File
                     && (response.needs_sync(self.stream.guarantees().commit)
-                        || self.stream.store().free().is_some_and(|store| !store.flush_waits()));
+                        || self.stream.store().free().is_none_or(|store| !store.flush_waits()));
                 if waits_for_disk || self.subscriptions.is_changing() {
                     self.mark_dirty(cx);
                     return self.responses.push(response);
