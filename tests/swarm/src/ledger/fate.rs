@@ -454,6 +454,21 @@ impl<'a> Judge<'a> {
             || self.removed(copy, id, unplaced) != Removed::No
     }
 
+    /// Whether a purge beyond a mirror's end may have made the mirror start after a message of its
+    /// origin. Nobody acknowledges that message, so a work queue keeps the message.
+    fn may_be_skipped_by_mirror(&self, origin: &str, stay: Stay) -> bool {
+        self.ledger.streams[origin].lifetime.readers.iter().any(|copy| {
+            let copy = &self.ledger.streams[copy];
+            copy.configs.ever(|rules| rules.is_mirror)
+                && copy.removals.iter().any(|purge| {
+                    purge.outcome != Outcome::Refused
+                        && purge.sequences.start == 0
+                        && purge.sequences.end < u64::MAX
+                        && stay.sequence.is_none_or(|sequence| sequence < purge.sequences.end)
+                })
+        })
+    }
+
     /// Whether a copy is configured to take a message from this origin.
     fn is_offered(&self, origin: &str, message: &Published) -> bool {
         let is_match = |it: &Origin| it.name == origin && matches(&it.filter, &message.subject);
@@ -705,7 +720,9 @@ impl<'a> Judge<'a> {
             let is_possible = readers.iter().any(|(_, it)| may_have_finished(it))
                 || stream.lifetime.readers.iter().any(|copy| self.may_have_copied(copy, id));
             let is_taken = if has_copies {
-                stream.consumers.is_empty() && self.is_offered(name, message)
+                stream.consumers.is_empty()
+                    && self.is_offered(name, message)
+                    && !self.may_be_skipped_by_mirror(name, stay)
             } else {
                 readers.iter().any(has_finished)
             };
