@@ -598,22 +598,24 @@ fn changes_cost_what_they_change() {
 fn a_purge_beside_a_lagging_consumer_costs_what_it_removes() {
     fn purge(large: &mut Large, request: Value, purged: u64, undelivered: u64) {
         let pending = |it: &mut Large| {
-            it.server.api("CONSUMER.INFO.S.wide", "")["num_pending"].as_u64().expect("a number")
+            it.server.consumer_info("S", "c")["num_pending"].as_u64().expect("a number")
         };
         let before = pending(large);
         large.purge(request, purged);
         assert_eq!(before - pending(large), undelivered);
     }
     const PURGES: &[Operation] = &[
-        ("pull", Follows::Subjects, |it| assert_eq!(it.pull("wide", 3), [1, 2, 3])),
+        ("create and pull", Follows::Messages, |it| {
+            it.create(json!({"filter_subject": "s.*.e"}));
+            assert_eq!(it.pull("c", 3), [1, 2, 3]);
+        }),
         ("a subject", Follows::Result, |it| purge(it, json!({"filter": "s.138.e"}), 4, 4)),
         ("partly delivered", Follows::Result, |it| purge(it, json!({"filter": "s.1.*"}), 4, 3)),
         ("one", Follows::Result, |it| purge(it, json!({"filter": "s.139.*", "keep": 3}), 1, 1)),
         ("nothing", Follows::Result, |it| purge(it, json!({"filter": "s.none.e"}), 0, 0)),
         ("unrelated", Follows::Result, |it| purge(it, json!({"filter": "other.last"}), 1, 0)),
     ];
-    let wide = json!({"durable_name": "wide", "ack_policy": "explicit", "filter_subject": "s.*.e"});
-    check_costs(&json!({}), &[wide], &[PURGES]);
+    check_costs(&json!({}), &[], &[PURGES]);
 }
 
 #[test]
