@@ -618,6 +618,34 @@ fn a_purge_beside_a_lagging_consumer_costs_what_it_removes() {
     check_costs(&json!({}), &[], &[PURGES]);
 }
 
+/// The first rollup made the consumers count. A count that had seen the second rollup was then
+/// reduced by that rollup's messages again.
+#[test]
+fn two_rollups_of_a_batch_leave_every_pending_count_right() {
+    let mut server = TestServer::new();
+    server.stream(
+        json!({"name": "S", "subjects": ["s.>"], "allow_rollup_hdrs": true, "allow_atomic": true}),
+    );
+    server.publish("s.first", "x");
+    server.store_directly("S", (0..2_800).map(|number| format!("s.{}", number / 400)));
+    server.publish("s.last", "x");
+    let names = Vec::from_iter((0..30).map(|number| format!("c{number}")));
+    for name in &names {
+        server.consumer(
+            "S",
+            json!({"durable_name": name, "ack_policy": "explicit", "filter_subject": "s.*"}),
+        );
+    }
+
+    let (rollup, batch) = (("Nats-Rollup", "sub"), ("Nats-Batch-Id", "b"));
+    server.request_with("s.first", &[rollup, batch, ("Nats-Batch-Sequence", "1")], "x");
+    let commit = [rollup, batch, ("Nats-Batch-Sequence", "2"), ("Nats-Batch-Commit", "1")];
+    server.publish_with("s.3", &commit, "x");
+    for name in &names {
+        assert_eq!(server.consumer_info("S", name)["num_pending"], 2_403, "{name}");
+    }
+}
+
 #[test]
 fn a_work_queue_costs_what_its_workers_take() {
     check_costs(&json!({"retention": "workqueue"}), &[], &[WORK_QUEUE]);
