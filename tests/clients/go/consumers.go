@@ -459,6 +459,8 @@ func maxAckPending(c *jsCheck) {
 	for range batch.Messages() {
 		c.failf("more than may be pending")
 	}
+	// The library ends the batch before it unsubscribes, so that pull could still get the next message.
+	c.holds("the unanswered pull is gone", func() bool { return c.info(consumer).NumWaiting == 0 })
 	c.ok(messages[1].DoubleAck(c.ctx))
 	c.that(string(c.fetch(consumer, 1)[0].Data()) == "3", "another message")
 	c.ok(c.js.DeleteStream(c.ctx, "PENDING"))
