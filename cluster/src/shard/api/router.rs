@@ -13,7 +13,7 @@
 
 use super::admin::Admin;
 use super::consumer::ConsumerApi;
-use super::delayed_replies::{DelayedReplies, Until};
+use super::delayed_replies::{DelayedReplies, PauseQuery, Until};
 use super::large_requests::LargeRequests;
 use super::lists::{self, Lists};
 use super::passed_requests::{self, is_copy};
@@ -351,6 +351,7 @@ impl Router {
             }
         }
         self.admin.balance_mut().on_reply(subject, &message.payload);
+        self.delayed.info_received(subject, &message.payload, cx);
         self.lists.listed(message, cx);
         true
     }
@@ -889,7 +890,9 @@ impl Router {
             Command::PauseConsumer(body) => consumers.pause(consumer, &body, cx).map(|paused| {
                 let meta = cx.meta.id();
                 let kind = call.response_type();
-                self.delayed.hold(meta, Until::Applied, request, kind, paused, cx);
+                let consumer = asset(&request.account, stream, Some(consumer));
+                let query = PauseQuery::new(consumer, self.lists.new_inbox());
+                self.delayed.hold(meta, Until::PauseApplied(query), request, kind, paused, cx);
             }),
             // These commands go to an asset's leader (`asset_of`) or to `Admin::serve`.
             Command::StreamInfo(_)
