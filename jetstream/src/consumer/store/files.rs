@@ -72,6 +72,8 @@ pub struct ConsumerFiles {
     pub(super) written: Option<Timestamp>,
     /// The write that was started and not ended.
     pub(super) under_way: Option<Arc<DiskJob>>,
+    /// Whether the opening has replaced files that were torn before their first sync.
+    pub(super) was_torn: bool,
 }
 
 /// What the next job does before anything else.
@@ -107,6 +109,7 @@ impl ConsumerFiles {
             first: None,
             written: None,
             under_way: None,
+            was_torn: false,
         };
 
         let is_new = !files.exists(META)?;
@@ -205,6 +208,7 @@ impl ConsumerFiles {
                 | StoreError::UnableToRecoverKeys
                 | StoreError::Other(_),
             ) => {
+                self.was_torn = true;
                 self.write_new(STATE, &[])?;
                 self.create(config).map(|()| None)
             }

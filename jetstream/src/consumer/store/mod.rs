@@ -138,6 +138,11 @@ impl ConsumerStore {
         self.was_set || self.state.has_delivered()
     }
 
+    /// Whether the opening has replaced files that were torn before their first sync.
+    pub(crate) fn was_torn(&self) -> bool {
+        self.files.as_ref().is_some_and(|files| files.was_torn)
+    }
+
     /// Sets where the consumer starts, which is to be written at once.
     ///
     /// # Errors

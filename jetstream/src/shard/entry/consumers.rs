@@ -354,6 +354,14 @@ impl StreamEntry {
         let is_asleep = consumer.is_asleep();
         let config = consumer.config().clone();
         let name = consumer.name().to_owned();
+        if consumer.store().was_torn() {
+            let text = format!(
+                "Consumer '{} > {} > {name}' starts without its stored state: its files were never synced and are incomplete",
+                self.account, self.name
+            );
+            cx.out.log(Level::Warn, &text);
+        }
+
         self.consumers.insert(ConsumerEntry::new(id, consumer, handover));
         cx.parents.insert(id, self.id);
         self.consumers.record_interest(&config, &mut self.stream);

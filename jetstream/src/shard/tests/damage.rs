@@ -239,6 +239,23 @@ pub(crate) fn reconfigure(disk: &SimDisk, change: &Value) {
     write(disk, "meta.sum", sum.as_bytes());
 }
 
+#[test]
+fn a_torn_first_state_is_dropped_with_one_warning() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.create("TEST", "");
+    bench.consumer("TEST", "D", "");
+    drop(bench);
+    write(&disk, "obs/D/meta.sum", &[]);
+    write(&disk, "obs/D/o.dat", &[22, 2, 0]);
+
+    for expected in [1, 0] {
+        let log = Bench::on(disk.clone()).world.log.join("\n");
+        let warnings = log.matches("'$G > TEST > D' starts without its stored state").count();
+        assert_eq!(warnings, expected, "{log}");
+    }
+}
+
 /// A consumer whose state could not be read was not there, and could not be made again either.
 #[test]
 fn consumer_whose_state_is_damaged_is_deleted() {
