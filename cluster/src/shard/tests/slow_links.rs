@@ -1,6 +1,7 @@
 //! Catch-ups over links with a limited bandwidth.
 
 use super::lost_peers::stored_on;
+use super::quiescence::{add_consumers, led_by, name};
 use super::test_cluster::{Profile, TestCluster};
 use crate::shard::Settings;
 use bytes::Bytes;
@@ -119,6 +120,29 @@ fn large_messages_are_sent_once() {
 #[ignore = "long"]
 fn a_long_queue_is_sent_once() {
     assert_sent_once(Source::Logs, SLOW, 120, 8, 100_000);
+}
+
+/// Healthy leaders moved to the server whose link was saturated, and their clients waited.
+#[test]
+fn leaders_are_balanced_only_after_the_catch_ups() {
+    const CONSUMERS: usize = 8;
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_stream(json!({ "name": "T" }));
+    // The balancing of the start ends.
+    cluster.seconds(70);
+    add_consumers(&mut cluster, 0..CONSUMERS);
+    (0..CONSUMERS).for_each(|number| cluster.hand_over(&name(number), 0));
+    cluster.hand_over("T", 0);
+    cluster.take_down(2);
+    publish(&mut cluster, "T", 2_000, MESSAGE_BYTES);
+    cluster.seconds(2);
+
+    // The catch-up takes 13 s.
+    cluster.transit().bandwidth.insert(2, SLOW);
+    cluster.start(2);
+    cluster.seconds(12);
+    assert_eq!(led_by(&cluster, 2, CONSUMERS), 0);
+    cluster.wait_until("the balancing", |cluster| led_by(cluster, 2, CONSUMERS) > 0);
 }
 
 /// The rate applied to the new messages too, so the replica never gained on its leader.
