@@ -44,6 +44,14 @@ pub(super) enum BatchMember<'a> {
     Fast(&'a FastReply),
 }
 
+/// The subjects whose earlier messages a rollup on `subject` replaces.
+fn replaced_by(rollup: Rollup, subject: &[u8]) -> SubjectFilter {
+    match rollup {
+        Rollup::Subject => SubjectFilter::new(subject),
+        Rollup::All => SubjectFilter::All,
+    }
+}
+
 impl Stream {
     /// Stores a message that [`check`](Stream::check) let through, answers its publisher, and
     /// carries out what its header asks for.
@@ -286,6 +294,45 @@ impl Stream {
         Ok(())
     }
 
+    /// Completes the rollups of the last write, which a crash may have separated from their purges.
+    pub(crate) fn finish_rollups(&mut self) {
+        // A copy may have stored a rollup while its configuration allowed none.
+        if self.allows_rollup()
+            && self.config.mirror.is_none()
+            && let Err(error) = self.defer_last_rollups()
+        {
+            let label = format!("'{} > {}'", self.context.account, self.config.name);
+            self.warn(format!("Stream {label} cannot check for an interrupted rollup: {error}"));
+        }
+    }
+
+    fn defer_last_rollups(&mut self) -> Result<(), StoreError> {
+        for below in (1..=self.last_sequence.get()).rev().map(StreamSequence::new) {
+            let loaded = self.store.with(|store| store.load_unless_lost(below))?;
+            let Some(message) = loaded else { break };
+            let fields = PublishHeaders::parse(message.header());
+            if fields.stream_source.is_some() {
+                break;
+            }
+
+            if let Some(rollup) = PostStoreActions::of(&fields).rollup {
+                let filter = replaced_by(rollup, message.subject());
+                let first = self.store.fast_state().first_seq;
+                let oldest = self.store.with(|store| store.load_next(&filter, first))?;
+                if oldest.found().is_some_and(|oldest| oldest.sequence() < below) {
+                    self.rollups.push_back(PurgeRequest { filter, below, keep: 0 });
+                }
+            }
+
+            // A whole atomic batch is stored before its first deferred purge.
+            let member = given(fields.batch_id).and(fields.batch_sequence).and_then(number);
+            if member.is_none_or(|member| member <= 1) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn allows_rollup(&self) -> bool {
         self.config.allow_rollup_hdrs && !self.config.deny_purge
     }
@@ -297,11 +344,7 @@ impl Stream {
         actions: &PostStoreActions<'_>,
         keep: u64,
     ) -> Result<(), StoreError> {
-        let filter = match actions.rollup {
-            Some(Rollup::Subject) => Some(SubjectFilter::new(subject)),
-            Some(Rollup::All) => Some(SubjectFilter::All),
-            None => None,
-        };
+        let filter = actions.rollup.map(|rollup| replaced_by(rollup, subject));
         let below = StreamSequence::default();
         if let Some(filter) = filter {
             self.replace(PurgeRequest { filter, below, keep })?;
