@@ -224,6 +224,19 @@ impl EpochRecord {
         !self.own.is_empty() || self.sources.values().any(|source| !source.epochs.is_empty())
     }
 
+    /// The last sequence that a mirror which ends at `last` has taken from its origin.
+    pub(crate) fn copied_through(&self, last: u64) -> u64 {
+        match &self.purged_ahead {
+            Some(skipped) if *skipped.end() == last => skipped.start().saturating_sub(1),
+            _ => last,
+        }
+    }
+
+    /// This record after a purge has advanced the end of a mirror from `before` to `last`.
+    pub(crate) fn after_purge_ahead(&self, before: u64, last: u64) -> EpochRecord {
+        EpochRecord { purged_ahead: Some(self.copied_through(before) + 1..=last), ..self.clone() }
+    }
+
     /// This record after messages were stored whose epochs nobody has recorded.
     pub(crate) fn without_epochs(&self) -> EpochRecord {
         let mut record = EpochRecord { own: Epochs::default(), ..self.clone() };

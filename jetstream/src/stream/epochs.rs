@@ -59,10 +59,7 @@ impl EpochState {
 
     /// The last sequence that a mirror which ends at `last` has taken from its origin.
     pub(super) fn copied_through(&self, last: u64) -> u64 {
-        match &self.recorded.purged_ahead {
-            Some(skipped) if *skipped.end() == last => skipped.start().saturating_sub(1),
-            _ => last,
-        }
+        self.recorded.copied_through(last)
     }
 
     /// Leaves the record to the log.
@@ -192,9 +189,7 @@ impl Stream {
     pub(super) fn record_purged_ahead(&mut self, purged: &PurgedStore) {
         let (before, last) = (purged.last_before.get(), self.store.fast_state().last_seq.get());
         if self.config.mirror.is_some() && before < last {
-            let mut record = EpochRecord::clone(&self.epochs.recorded);
-            record.purged_ahead = Some(self.epochs.copied_through(before) + 1..=last);
-            self.set_epochs(record);
+            self.set_epochs(self.epochs.recorded.after_purge_ahead(before, last));
         }
     }
 

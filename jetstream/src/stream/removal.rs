@@ -31,6 +31,7 @@ impl PurgedStore {
     /// Purges a store. A file store that is emptied waits for its new directory, so that the next
     /// access need not.
     pub fn of(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
+        save_purged_ahead(store, request);
         let purged = PurgedStore::without_sync(store, request);
         if request.filter.is_all() && store.fast_state().messages == 0 {
             // The store keeps an error.
@@ -59,6 +60,20 @@ impl PurgedStore {
         let effects = std::iter::from_fn(|| store.poll_effect()).collect();
         let matching_first = matching_first.unwrap_or(first);
         PurgedStore { messages, last_before, matching_first, effects }
+    }
+}
+
+/// Saves the sequences that a purge is about to make a mirror skip. If a crash kept the purge
+/// without that record, the mirror would take the sequences for copied messages.
+fn save_purged_ahead(store: &mut dyn Store, request: &PurgeRequest) {
+    let before = store.fast_state().last_seq.get();
+    let last = request.below.get().saturating_sub(1);
+    let skips = request.filter.is_all() && before < last && last < MAX_SEQUENCE;
+    if skips && store.config().mirror.is_some() {
+        let record = store.epochs().unwrap_or_default().after_purge_ahead(before, last);
+        store.set_epochs(record.into());
+        // The store keeps an error, and the purge may be what makes room.
+        let _ = store.sync();
     }
 }
 
