@@ -98,7 +98,9 @@ impl Store for FileStore {
     }
 
     fn keeps_removals(&self) -> bool {
-        self.unmarked.is_empty() && (self.failed.is_none() || self.failed.can_retry())
+        // A restart may undo a purge whose job waits for a retry.
+        let is_written = self.failed.can_retry() && !self.syncs.is_purging();
+        self.unmarked.is_empty() && (self.failed.is_none() || is_written)
     }
 
     fn try_flush(&mut self) -> bool {

@@ -368,6 +368,22 @@ fn a_purge_without_descriptors_changes_nothing_and_can_be_repeated() {
     }
 }
 
+/// The purge was confirmed, although a restart could bring its messages back.
+#[test]
+fn a_purge_whose_job_waits_for_a_retry_does_not_count_as_kept() {
+    let mut rig = Rig::new();
+    rig.put_many("foo", 3);
+    rig.store().sync().unwrap();
+    assert_eq!(rig.store().purge(), Ok(3));
+    rig.disk.set_descriptors(Some(0));
+    assert!(matches!(rig.store().sync(), Err(StoreError::Exhausted(_))));
+    assert!(!rig.store().keeps_removals());
+
+    rig.disk.set_descriptors(None);
+    assert_eq!(rig.store().try_again(), Ok(()));
+    assert!(rig.store().keeps_removals());
+}
+
 #[test]
 fn a_purge_removes_a_directory_that_cannot_be_renamed() {
     let mut rig = Rig::new();
