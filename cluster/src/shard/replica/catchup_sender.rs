@@ -41,6 +41,8 @@ const WINDOW_BYTES: usize = 8 << 20;
 const ALL_WINDOWS_BYTES: usize = 32 << 20;
 /// The bytes of its peer's window that are kept for a sender that waits.
 const RESERVED_BYTES: usize = 16 << 10;
+/// The size at which a [`Run`] ends, unless the sender's turn ends first.
+const RUN_BYTES: usize = 8 << 10;
 /// The most catch-ups that one shard serves at a time.
 const MAX_SERVED: usize = 128;
 /// How far a sender may run ahead of its rate in a turn, or make up for being woken late.
@@ -80,6 +82,16 @@ struct CatchupSender {
     spent_until: Time,
     /// It sends nothing before `spent_until`.
     is_paused: bool,
+}
+
+/// Consecutive messages with one acknowledgement. Only the last message has a reply subject, which
+/// would add a quarter to the size of a small message.
+#[derive(Default)]
+struct Run {
+    /// The bytes that count in the sender's window.
+    size: usize,
+    /// The bytes that count in the peer's window.
+    on_link: usize,
 }
 
 /// A stored message as a catch-up carries it.
@@ -198,7 +210,7 @@ impl CatchupSenders {
         cx.shards.shared().catch_ups.set(cx.shard.index, self.senders.len());
     }
 
-    /// Handles the acknowledgement of a message.
+    /// Handles the acknowledgement of a [`Run`].
     pub(super) fn acknowledged(
         &mut self,
         subject: &str,
@@ -322,20 +334,9 @@ impl CatchupSenders {
                 if served.is_urgent { MAX_REPAIR_BYTES_PER_TURN } else { MAX_BYTES_PER_TURN };
             let until = served.in_flight + (turn / rates.len()).min(window / 2);
             let mut sent = 0;
-            while served.next <= served.last
-                && room > 0
-                && served.in_flight <= until
-                && served.spent_until <= cx.time + MAX_CREDIT
-                && !is_over_after(sent, cx.out)
-            {
-                let next = Access::Read(served.next);
-                if cx
-                    .with_stream(replica.stream(), |it, cx| it.awaits_prefetch(next, cx))
-                    .unwrap_or(false)
-                {
-                    break;
-                }
-
+            let mut run = Run::default();
+            let mut continues = served.can_read_next(replica, cx);
+            while continues {
                 let Some(stream) = cx.engine.replica(replica.stream()) else { break };
                 let mut header = Vec::new();
                 let absent = replica.next_absent(served.next.get());
@@ -364,7 +365,24 @@ impl CatchupSenders {
                 let on_link = entry.len() + header.len() + OVERHEAD;
                 room = room.saturating_sub(on_link);
                 served.sent_through = windows.send(served.peer, on_link, cx.time);
-                let reply = format!("{acks}.{size}-{on_link}-{}", served.sent_through);
+                served.in_flight += size;
+                sent += 1;
+                if let Some(rate) = rate {
+                    let charged = served.beyond_growth(bytes, replica.applied_bytes());
+                    served.spend(charged, *rate, cx.time);
+                }
+                continues = room > 0
+                    && served.in_flight <= until
+                    && !is_over_after(sent, cx.out)
+                    && served.can_read_next(replica, cx);
+
+                run.size += size;
+                run.on_link += on_link;
+                let mut reply = String::new();
+                if !continues || run.size >= RUN_BYTES {
+                    let Run { size, on_link } = std::mem::take(&mut run);
+                    reply = format!("{acks}.{size}-{on_link}-{}", served.sent_through);
+                }
                 let message = Outgoing {
                     reply: reply.as_bytes(),
                     header: &header,
@@ -372,13 +390,6 @@ impl CatchupSenders {
                 };
                 if !cx.out.send(system, ClientId::API, message) {
                     windows.abandon(served.peer, served.sent_through);
-                }
-
-                served.in_flight += size;
-                sent += 1;
-                if let Some(rate) = rate {
-                    let charged = served.beyond_growth(bytes, replica.applied_bytes());
-                    served.spend(charged, *rate, cx.time);
                 }
             }
 
@@ -452,6 +463,16 @@ impl CatchupSender {
     /// Whether it has more to send, and its window and its rate allow that.
     fn is_ready(&self, window: usize) -> bool {
         self.next <= self.last && self.in_flight <= window / 2 && !self.is_paused
+    }
+
+    /// Returns whether a next message exists, is within the rate, and can be read in this turn.
+    /// Starts a job if only the message's block is missing.
+    fn can_read_next(&self, replica: &StreamReplica, cx: &mut ClusterContext<'_>) -> bool {
+        let next = Access::Read(self.next);
+        self.next <= self.last
+            && self.spent_until <= cx.time + MAX_CREDIT
+            && cx.with_stream(replica.stream(), |it, cx| it.awaits_prefetch(next, cx))
+                == Some(false)
     }
 
     /// The part of so many sent `bytes` that does not just make up for the stream's growth. The
@@ -632,6 +653,19 @@ mod tests {
             let client = request_catch_up(&mut cluster, request(1, applied));
             assert_eq!(cluster.take(client).len(), entries);
         }
+    }
+
+    #[test]
+    fn small_messages_share_their_acknowledgements() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..100);
+        let request = json!({ "peer": "peer", "first_seq": 1, "last_seq": 100 });
+        let client = request_catch_up(&mut cluster, request);
+        let sent = cluster.take(client);
+        assert_eq!(sent.len(), 101, "the messages and the end");
+        assert!(!sent[99].reply.is_empty(), "the last message");
+        let with_reply = sent.iter().filter(|it| !it.reply.is_empty()).count();
+        assert!((2..=10).contains(&with_reply), "{with_reply} reply subjects");
     }
 
     fn begin_refill(cluster: &mut TestCluster, server: usize) {

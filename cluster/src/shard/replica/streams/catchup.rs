@@ -2,9 +2,9 @@
 //! in any log.
 //!
 //! The replica asks on the assignment's sync subject. The leader sends messages and gaps in order,
-//! and the replica acknowledges each message once stored, which bounds the bytes in flight. The
-//! replica applies no log entries meanwhile. Stored messages survive a restart, after which the
-//! replica asks for the rest.
+//! and the replica acknowledges each stored message that has a reply subject, which bounds the bytes
+//! in flight. The replica applies no log entries meanwhile. Stored messages survive a restart, after
+//! which the replica asks for the rest.
 //!
 //! The leader's side is [`crate::shard::replica::catchup_sender`]. Without a leader, see
 //! [`super::unserved`].
