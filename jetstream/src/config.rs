@@ -438,6 +438,15 @@ pub struct StreamConfig {
     pub metadata: Metadata,
 }
 
+impl StreamConfig {
+    /// Returns whether the last stored message tells a restarted stream where to continue its
+    /// mirror, its sources or an atomic batch. A replica replays its log instead.
+    pub(crate) fn resumes_from_last_message(&self) -> bool {
+        self.num_replicas <= 1
+            && (self.mirror.is_some() || !self.sources.is_empty() || self.allow_atomic)
+    }
+}
+
 /// The configuration of a consumer.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -192,6 +192,7 @@ impl Stream {
         if !(reads_last
             || has_limit
             || config.max_msgs_per_subject > 0
+            || config.resumes_from_last_message()
             || self.context.is_encrypted
             || self.failure.refusal().is_some()
             || matches!(&self.store, StoreSlot::Free(store) if store.flush_waits()))

@@ -95,6 +95,33 @@ mod tests {
         }
     }
 
+    /// The disk may keep a later block of the batch and lose an earlier block.
+    #[test]
+    fn a_batch_of_several_blocks_is_whole_or_absent_after_a_power_loss_at_any_call() {
+        for seed in 0..8 {
+            for step in 0.. {
+                let disk = SimDisk::new(1_000 * seed + step);
+                let mut bench = Bench::on(Arc::new(disk.clone()));
+                bench.create("S", r#","subjects":["a"],"max_bytes":100000,"allow_atomic":true"#);
+                bench.settle();
+
+                disk.set_fault(disk.calls() + step, Fault::Crash);
+                publish_batch(&mut bench, &["a"; 4]);
+                bench.settle();
+                if !disk.is_crashed() {
+                    break;
+                }
+
+                drop(bench);
+                disk.power_loss();
+                disk.clear_faults();
+                let info = Bench::on(Arc::new(disk)).api("STREAM.INFO.S", "");
+                let held = info["state"]["messages"].as_u64();
+                assert!(matches!(held, Some(0 | 4)), "seed {seed} at {step}: {info}");
+            }
+        }
+    }
+
     /// A stream whose last sequence had no message was taken for one without an unfinished batch.
     #[test]
     fn a_batch_with_unwanted_messages_is_whole_or_absent_after_a_fault_at_any_call() {

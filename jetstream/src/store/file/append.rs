@@ -9,7 +9,7 @@ use super::block::{Block, Mark};
 use super::encryption::AssetKey;
 use super::files::disk_error;
 use super::record::{DEPENDENT_TIME, MAX_SEQUENCE, NewRecord, RecordKind, stored_len};
-use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
+use super::{FLUSH_THRESHOLD, FileStore, MAX_BLOCK_SIZE, SubjectInfo};
 use crate::config::StoreCompression;
 use crate::disk::{Durability, OpenMode, is_full, write_new};
 use crate::headers;
@@ -321,10 +321,27 @@ impl FileStore {
         if is_earlier { self.roll() } else { Ok(()) }
     }
 
+    /// Returns whether a record of that length goes into the last block. A full block that
+    /// [must be synced first](FileStore::must_sync_before) takes the records that do not wait for
+    /// the sync, such as tombstones.
     pub(super) fn last_block_takes(&self, len: u64) -> bool {
         self.blocks.back().is_some_and(|block| {
-            !block.sealed && (block.raw_len == 0 || block.raw_len + len <= self.block_size)
+            fits(block, len, self.block_size)
+                || (self.must_sync_before(len)
+                    && fits(block, len, self.block_size + MAX_BLOCK_SIZE))
         })
+    }
+
+    /// Returns whether a record of that length must wait until the preceding block is durable. A
+    /// power loss can keep any subset of the unsynced files, and recovery cannot tell a gap between
+    /// two blocks from removed messages.
+    pub(super) fn must_sync_before(&self, len: u64) -> bool {
+        if !self.config.resumes_from_last_message() {
+            return false;
+        }
+        let mut blocks = self.blocks.iter().rev().peekable();
+        blocks.next_if(|last| fits(last, len, self.block_size));
+        blocks.next().is_some_and(|preceding| !self.syncs.is_durable(preceding))
     }
 
     /// Starts a new last block.
@@ -515,6 +532,11 @@ impl FileStore {
         }
         Ok(())
     }
+}
+
+/// Returns whether a record of `len` bytes can be appended to a block of at most `size` bytes.
+fn fits(block: &Block, len: u64, size: u64) -> bool {
+    !block.sealed && (block.raw_len == 0 || block.raw_len + len <= size)
 }
 
 /// Writes a block's buffered bytes to its file. A partial write is cut off, to leave its space for

@@ -34,6 +34,11 @@ impl FileStore {
                     self.load_block(position)?;
                 }
 
+                if self.must_sync_before(*bytes) && self.failed.is_none() {
+                    self.meter.spend_slowly(0)?;
+                    self.sync_now()?;
+                }
+
                 // A new block needs the message directory, which a purge is replacing.
                 if self.syncs.is_purging() && !self.last_block_takes(*bytes) {
                     self.meter.spend_slowly(0)?;
