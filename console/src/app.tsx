@@ -190,7 +190,7 @@ function CurrentView() {
   if (View) return <View />;
   return (
     <Notice tone="warn">
-      This login has no such view. It may need a login of{" "}
+      This login has no such view. The view may need a login of{" "}
       {session.isSystem ? "the account that it belongs to" : "the system account"}.
     </Notice>
   );

@@ -17,7 +17,7 @@ export function originOf(message: Stored) {
   if (!read("Stream") || !read("Consumer")) return undefined;
   const cause =
     read("Reason") === "terminated"
-      ? "A worker rejected it"
+      ? "Rejected by a worker"
       : `Not acknowledged after ${read("Deliveries")} deliveries`;
   return {
     stream: read("Stream"),
@@ -43,7 +43,7 @@ export const deadLetterSubject = (consumer: ConsumerInfo) => consumer.config.met
 export async function streamOf(session: Session, subject: string): Promise<string> {
   const { streams } = await session.api<{ streams: string[] | null }>("STREAM.NAMES", [], { subject });
   if (!streams?.[0])
-    throw new Error(`No stream of this account stores ${subject}. Create one with that subject.`);
+    throw new Error(`No stream of this account stores ${subject}. Create a stream with that subject.`);
   return streams[0];
 }
 

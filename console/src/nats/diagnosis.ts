@@ -29,7 +29,7 @@ export function diagnose(info: ConsumerInfo, hasExhausted = showsExhausted(info)
     label: "Failed messages",
     tone: "bad",
     why: `${failed} ${verdict.why}`,
-    advice: "They are listed under “Unacknowledged”.",
+    advice: "The messages are listed under “Unacknowledged”.",
   };
 }
 
@@ -55,7 +55,7 @@ function diagnoseFlow(info: ConsumerInfo): Verdict {
     return {
       label: "Paused",
       tone: "warn",
-      why: `It is paused until ${localTime(config.pause_until ?? "")}.`,
+      why: `The consumer is paused until ${localTime(config.pause_until ?? "")}.`,
       advice: "Resume the consumer to deliver messages again.",
     };
   if (letters?.waiting && letters.last_error)
@@ -74,7 +74,7 @@ function diagnoseFlow(info: ConsumerInfo): Verdict {
   if (limit > 0 && info.num_ack_pending >= limit && info.num_pending > 0)
     return {
       ...(isInTime ? { label: "At its limit", tone: "warn" } : { label: "Stalled", tone: "bad" }),
-      why: `Its limit of ${many(limit, "unacknowledged message")} is reached, so the consumer delivers no new messages.`,
+      why: `The limit of ${many(limit, "unacknowledged message")} is reached, so the consumer delivers no new messages.`,
       advice:
         "Look at the oldest unacknowledged message: the workers may fail on it. If they are only slow, raise the limit.",
     };
@@ -94,14 +94,14 @@ function diagnoseFlow(info: ConsumerInfo): Verdict {
     return {
       label: "No workers",
       tone: "bad",
-      why: "No client is asking it for messages.",
+      why: "No client is asking the consumer for messages.",
       advice: "Start the application that reads from this consumer, or check whether the application hangs.",
     };
   if (info.num_redelivered > 0 && info.num_ack_pending > 0)
     return {
       label: "Retrying",
       tone: "warn",
-      why: `It had to deliver ${many(info.num_redelivered, "message")} more than once.`,
+      why: `The consumer had to deliver ${many(info.num_redelivered, "message")} more than once.`,
       advice: `The workers reject messages, or need more than ${nanos(config.ack_wait ?? 0)} for a message. Look at the oldest unacknowledged message.`,
     };
   if (info.num_held)
@@ -114,13 +114,13 @@ function diagnoseFlow(info: ConsumerInfo): Verdict {
     return {
       label: "Behind",
       tone: "warn",
-      why: `Its workers are active, with ${backlog} still to come.`,
+      why: `The workers are active, with ${backlog} still to come.`,
       advice: "If the backlog keeps growing, add workers.",
     };
   return {
     label: "Working",
     tone: "good",
-    why: `All is delivered, with ${count(info.num_ack_pending)} still to be acknowledged.`,
+    why: `All messages are delivered, with ${count(info.num_ack_pending)} still to be acknowledged.`,
   };
 }
 
@@ -131,7 +131,7 @@ export function describeUnacked({ state, deliveries = 0 }: Unacked): Verdict {
       return {
         label: "Failed",
         tone: "bad",
-        why: "It reached the delivery limit, and is not delivered again.",
+        why: "The message reached the delivery limit, and is not delivered again.",
       };
     case "held":
       return { label: "Held", tone: "warn", why: "The message waits for an earlier message of its subject." };
@@ -142,7 +142,11 @@ export function describeUnacked({ state, deliveries = 0 }: Unacked): Verdict {
         why: "The message waits until a stream has stored its dead letter.",
       };
     default:
-      return { label: "Unacknowledged", tone: "warn", why: `It was delivered ${many(deliveries, "time")}.` };
+      return {
+        label: "Unacknowledged",
+        tone: "warn",
+        why: `The message was delivered ${many(deliveries, "time")}.`,
+      };
   }
 }
 
@@ -151,7 +155,11 @@ export function fate(info: ConsumerInfo, message: Stored, unacked?: Unacked | nu
   if (unacked) return describeUnacked(unacked);
   const { config } = info;
   if (!reads(config, message.subject))
-    return { label: "Not for it", tone: "plain", why: `It reads only ${filtersOf(config).join(", ")}` };
+    return {
+      label: "Filtered out",
+      tone: "plain",
+      why: `The consumer reads only ${filtersOf(config).join(", ")}`,
+    };
   if (message.sequence > info.delivered.stream_seq)
     return { label: "Not delivered yet", tone: "warn", why: diagnoseFlow(info).why };
 

@@ -110,13 +110,15 @@ export class ObjectStore {
     }
     // Some clients leave out the padding.
     if (![info.digest, `${info.digest}=`].includes(digestOf(hash)))
-      throw new Error("The object does not match its digest: it is damaged, or was replaced meanwhile.");
+      throw new Error(
+        "The object does not match its digest: the object is corrupt, or was replaced meanwhile.",
+      );
     return parts;
   }
 
   async delete(name: string) {
     const { info, revision } = await this.find(name);
-    if (!info) throw new Error("The object is gone already.");
+    if (!info) throw new Error("The object is already deleted.");
     await this.#record({ ...info, name, deleted: true, size: 0, chunks: 0, digest: undefined }, revision);
     await this.#purge(info);
   }

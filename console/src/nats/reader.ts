@@ -150,7 +150,7 @@ export class Reader {
     );
     if (reply.status === 404) return undefined;
     if (reply.status === 403)
-      throw Refusal.of("subscribe", this.filter, ". Enter a subject that it may read.");
+      throw Refusal.of("subscribe", this.filter, ". Enter a subject that this login may read.");
 
     // The server adds its headers after those of the publisher, who could forge them.
     const added = (name: string) => reply.headers.findLast(([it]) => it === `Nats-${name}`)?.[1] ?? "";

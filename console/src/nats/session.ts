@@ -50,7 +50,7 @@ export class Session {
     } catch (error) {
       if (error instanceof AuthorizationError)
         throw new Error(
-          "The server refused this login. Check it, and that the user may connect over WebSocket.",
+          "The server refused this login. Check the credentials, and that the user may connect over WebSocket.",
         );
       throw new Error(
         `Cannot log in: ${asError(error).message || "the server is down, or does not allow this page's origin"}.`,

@@ -106,7 +106,9 @@ export function ensureUnchanged(seen: Config, current: Config) {
     .map(({ field }) => field)
     .filter((field) => !field.startsWith("metadata._nats."));
   if (fields.length > 0)
-    throw new Error(`Someone has changed ${fields.join(", ")} meanwhile. Close this and start again.`);
+    throw new Error(
+      `Someone has changed ${fields.join(", ")} in the meantime. Close this dialog and start again.`,
+    );
 }
 
 function Diff({ title, before, after }: { title: string; before: Config; after: Config }) {

@@ -53,7 +53,7 @@ export function Payload({ message, title = "Payload" }: { message: Message; titl
   if (message.size === 0)
     return (
       <Card title={title}>
-        <Empty>It is empty.</Empty>
+        <Empty>The payload is empty.</Empty>
       </Card>
     );
 

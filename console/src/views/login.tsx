@@ -60,7 +60,7 @@ export function LoginForm({ onLogin }: { onLogin(session: Session): void }) {
         </>
       )}
       {method === "None" && (
-        <p>For a server without logins, or one that knows you by a cookie or a certificate.</p>
+        <p>For a server without logins, or a server that identifies you by a cookie or a certificate.</p>
       )}
       <details>
         <summary>Advanced</summary>

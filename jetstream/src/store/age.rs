@@ -23,10 +23,10 @@ const MAX_TTL_PROPOSALS: usize = 25;
 /// The messages that have expired by the leader's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expired {
-    /// No later message is among them.
+    /// The highest sequence that can belong to an expired message.
     pub last: StreamSequence,
-    /// Those whose time to live ends by this time. `None`: all have passed `max_age`, except those
-    /// that never expire.
+    /// Selects the messages whose time to live ends by this time. With `None`, all messages up to
+    /// `last` have passed `max_age`, except messages that never expire.
     pub ttls_until: Option<Timestamp>,
 }
 
@@ -78,7 +78,7 @@ pub(crate) enum Aged {
     Stop,
 }
 
-/// A store's [`AgeRule`], and what it has proposed.
+/// A store's [`AgeRule`], and the expiries that the store has proposed.
 #[derive(Debug)]
 pub(crate) struct AgeExpiry {
     rule: AgeRule,
@@ -109,7 +109,7 @@ impl AgeExpiry {
         self.rule
     }
 
-    /// Changes the rule. Returns a past time if that makes a pass due.
+    /// Changes the rule. Returns a past time if the change makes an expiry pass due.
     pub(crate) fn set_rule(&mut self, rule: AgeRule) -> Option<Timestamp> {
         let before = std::mem::replace(&mut self.rule, rule);
         if rule != before {
@@ -118,7 +118,7 @@ impl AgeExpiry {
         self.waits_since().filter(|_| rule != before && rule != AgeRule::Keep)
     }
 
-    /// Since when messages that the last pass has left may be waiting.
+    /// The time since which messages that the last pass has left may be waiting.
     pub(crate) fn waits_since(&self) -> Option<Timestamp> {
         self.waits_since
     }
@@ -144,7 +144,8 @@ impl AgeExpiry {
         }
     }
 
-    /// Ends a pass, which `is_complete` unless its budget ran out. Returns its proposal.
+    /// Ends a pass, and returns the proposal of the pass. `is_complete` is `false` if the budget of
+    /// the pass ran out.
     pub(crate) fn end_pass(&mut self, is_complete: bool, now: Timestamp) -> Option<StoreEffect> {
         if std::mem::take(&mut self.has_left_message) {
             self.waits_since.get_or_insert(now);
@@ -157,8 +158,9 @@ impl AgeExpiry {
         (last > reported).then(|| StoreEffect::ProposeExpiry(Expired::by_age(last)))
     }
 
-    /// A past time if a new leader has yet to propose the times to live that it has ended already.
-    /// It did that on its own under a Go server, and its followers may not have.
+    /// Returns a past time if a new leader has yet to propose the expiry of messages that it has
+    /// already removed for their time to live. Under a Go leader each replica removes such messages
+    /// independently, so the followers may still have them.
     pub(crate) fn alignment_due(&self) -> Option<Timestamp> {
         (self.rule == AgeRule::Propose && !self.has_aligned).then_some(Timestamp::from_nanos(0))
     }

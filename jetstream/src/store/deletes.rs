@@ -46,7 +46,8 @@ impl DeleteBlock {
         }
     }
 
-    /// The sequences. A range may be as long as its sender claims: bound it before walking it.
+    /// Iterates over the deleted sequences. The sender chooses the length of a range, so the caller
+    /// must bound the iteration.
     pub fn iter(&self) -> Box<dyn Iterator<Item = u64> + '_> {
         match self {
             DeleteBlock::Set(set) => Box::new(set.iter()),
@@ -102,7 +103,7 @@ pub struct ReplicatedState {
     pub failed: u64,
     /// The stream's position in each source, by index name.
     pub sources: BTreeMap<Vec<u8>, SourcePosition>,
-    /// What is deleted between first and last.
+    /// The deleted sequences between `first` and `last`.
     pub deleted: Vec<DeleteBlock>,
 }
 
@@ -155,8 +156,9 @@ impl ReplicatedState {
         out
     }
 
-    /// Reads the binary form. [`StoreError::BadStreamStateEncoding`] when it starts like something
-    /// else, [`StoreError::CorruptStreamState`] when it breaks off or holds an unknown block.
+    /// Decodes the binary form. Fails with [`StoreError::BadStreamStateEncoding`] if `bytes` have
+    /// another format, and with [`StoreError::CorruptStreamState`] if `bytes` are truncated or
+    /// contain an unknown block.
     pub fn decode(bytes: &[u8]) -> StoreResult<ReplicatedState> {
         if !Self::is_encoded(bytes) {
             return Err(StoreError::BadStreamStateEncoding);

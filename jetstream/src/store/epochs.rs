@@ -30,7 +30,8 @@ impl EpochId {
         EpochId((random >> 16).max(1))
     }
 
-    /// The first epoch of an unreplicated stream that was `created` then. This epoch needs no file.
+    /// The first epoch of an unreplicated stream, derived from the creation time. This epoch needs
+    /// no file.
     pub(crate) fn first(created: Timestamp) -> EpochId {
         let hash = Sha256::digest(created.nanos().to_le_bytes());
         EpochId::new(hash.iter().take(8).fold(0, |bits, byte| bits << 8 | u64::from(*byte)))
@@ -117,8 +118,8 @@ impl Epochs {
         shared.max().unwrap_or(0).min(last)
     }
 
-    /// The list of a copy that has reached `last`, and goes on with the messages of `origin`. A copy
-    /// that knows no epoch takes the origin's word for its earlier messages too.
+    /// The list of a copy that has reached `last`, and continues with the messages of `origin`. A
+    /// copy that knows no epoch adopts the origin's epochs for its earlier messages too.
     pub(crate) fn continued_by(&self, last: u64, origin: &Epochs) -> Epochs {
         if self.forgotten_through() >= last {
             return origin.clone();
@@ -159,20 +160,22 @@ impl TryFrom<String> for Epochs {
     }
 }
 
-/// A source that has gone back. Its stored position shows that only after its next message.
+/// A source that was rewound. The stored position reflects the rewind only after the source's next
+/// message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Rewind {
     /// The [`SourcePosition::sequence`] that no longer counts.
     pub(crate) from: u64,
-    /// Its [`SourcePosition::stored`], which tells it from a later position at that sequence.
+    /// The [`SourcePosition::stored`] of the old position, which distinguishes the old position
+    /// from a later position at the same sequence.
     pub(crate) stored: Timestamp,
     /// The sequence after which the source resumes instead.
     pub(crate) to: u64,
 }
 
 impl Rewind {
-    /// Whether the source has stored nothing since it went back from `position`. In doubt it has
-    /// not, which costs only duplicates.
+    /// Whether the source has stored nothing since the rewind from `position`. Returns `true` if in
+    /// doubt, which can only cause duplicates.
     pub(crate) fn applies_to(&self, position: &SourcePosition) -> bool {
         let is_undated = self.stored.is_zero() || position.stored.is_zero();
         self.from == position.sequence && (is_undated || self.stored == position.stored)
@@ -204,7 +207,7 @@ impl SourceEpochs {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EpochRecord {
-    /// The epochs of the stream's messages. Those of a mirror are its origin's.
+    /// The epochs of the stream's messages. A mirror has the epochs of its origin.
     pub(crate) own: Epochs,
     /// The last sequence of the backup from which the stream was restored.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -213,7 +216,8 @@ pub struct EpochRecord {
     /// this field: each replica sets the field when it applies the purge.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) purged_ahead: Option<RangeInclusive<u64>>,
-    /// By index name. The entry of a removed source stays, for its successors.
+    /// The epochs of each source, by index name. The entry of a removed source stays for the
+    /// source's successors.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) sources: BTreeMap<String, SourceEpochs>,
 }

@@ -1,4 +1,4 @@
-//! What can go wrong in a store, with the texts that reach the wire.
+//! The errors of a store, with the texts that clients receive.
 
 /// An error of a message store or consumer store.
 ///
@@ -9,10 +9,10 @@ pub enum StoreError {
     /// The store was stopped or deleted.
     #[error("store is closed")]
     Closed,
-    /// No message is held under what was asked for.
+    /// No message matches the request.
     #[error("no message found")]
     MessageNotFound,
-    /// The sequence asked for is past the last one.
+    /// The requested sequence is beyond the last sequence.
     #[error("stream store EOF")]
     Eof,
     /// A stream that discards new messages holds `max_msgs`.
@@ -27,13 +27,13 @@ pub enum StoreError {
     /// Another snapshot of the stream is being taken.
     #[error("snapshot in progress")]
     SnapshotInProgress,
-    /// The record would exceed what a record can hold.
+    /// The message exceeds the maximum size of a record.
     #[error("message too large")]
     MessageTooLarge,
-    /// An acknowledgement for a consumer that takes none.
+    /// An acknowledgement arrived for a consumer with `ack_policy: none`.
     #[error("ack policy is none")]
     NoAckPolicy,
-    /// The given sequence is not the one after the last.
+    /// The given sequence does not directly follow the last sequence.
     #[error("expected sequence does not match store")]
     SequenceMismatch,
     /// The stream has given out its last sequence.
@@ -45,16 +45,16 @@ pub enum StoreError {
     /// A quick read would take long ([`crate::store::read_budget`]).
     #[error("the read would take long")]
     WouldBlock,
-    /// A consumer state older than what is held.
+    /// A consumer state is older than the stored state.
     #[error("old update ignored")]
     OldUpdate,
-    /// A binary stream state broke off or contradicts itself.
+    /// A binary stream state is truncated or inconsistent.
     #[error("stream state snapshot is corrupt")]
     CorruptStreamState,
     /// Not a binary stream state at all.
     #[error("bad stream state encoding")]
     BadStreamStateEncoding,
-    /// A state file (`index.db`, `o.dat`) cannot be understood.
+    /// A state file (`index.db`, `o.dat`) is corrupt.
     #[error("corrupt state file")]
     CorruptState,
     /// A state file has this unknown version.
@@ -63,7 +63,7 @@ pub enum StoreError {
     /// A key file has a wrong length.
     #[error("encryption bad key size")]
     EncryptionBadKeySize,
-    /// No known key opens the data.
+    /// No known key decrypts the data.
     #[error("unable to recover keys")]
     UnableToRecoverKeys,
     /// An encrypted store, but no key is configured.
@@ -75,8 +75,8 @@ pub enum StoreError {
     /// A message block is larger than memory can address.
     #[error("message block size exceeded int capacity")]
     BlockSizeExceeded,
-    /// A record of message block `block` is damaged; `reason` is one of the Go server's texts,
-    /// such as `invalid checksum`.
+    /// A record of message block `block` is corrupt; `reason` is one of the Go server's texts, such
+    /// as `invalid checksum`.
     #[error("malformed or corrupt message in {block}.blk: {reason}")]
     CorruptMessage {
         /// The number of the block.
@@ -102,19 +102,19 @@ pub enum StoreError {
     /// A consumer without name or configuration.
     #[error("bad consumer config")]
     BadConsumerConfig,
-    /// A consumer's acknowledged sequence is past its delivered one.
+    /// The consumer sequence of the ack floor is beyond the delivered consumer sequence.
     #[error("bad ack floor for consumer")]
     BadConsumerAckFloor,
-    /// A stream sequence acknowledged is past the delivered one.
+    /// The stream sequence of the ack floor is beyond the delivered stream sequence.
     #[error("bad ack floor for stream")]
     BadStreamAckFloor,
     /// A pending entry at or below the floor, or past what was delivered.
     #[error("bad pending entry, sequence [{0}] out of range")]
     BadPendingEntry(u64),
-    /// A call of the operating system failed; the text names file and cause.
+    /// A system call failed; the text names the file and the cause.
     #[error("{0}")]
     Io(String),
-    /// The disk has no room left.
+    /// The disk is full.
     #[error("{0}")]
     NoSpace(String),
     /// The process or the machine lacks descriptors or memory at the moment; the text names the
@@ -134,18 +134,19 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether a call of the operating system has failed, which says nothing about what is stored.
+    /// Whether a system call has failed. Such an error says nothing about the stored data.
     pub fn is_io(&self) -> bool {
         self.is_passing() || self.needs_restart()
     }
 
-    /// Whether the disk has failed in a way that no retry is made for. Whoever stops an asset for
-    /// such an error must fail the liveness probe.
+    /// Whether the disk error is permanent, so the server does not retry. A caller that stops an
+    /// asset for such an error must fail the liveness probe.
     pub fn needs_restart(&self) -> bool {
         matches!(self, StoreError::Io(_) | StoreError::PermissionDenied(_))
     }
 
-    /// This error for a call that cannot be repeated, such as a sync that has found the disk full.
+    /// Makes this error permanent, for a call that cannot be retried. An example is an fsync that
+    /// has found the disk full.
     pub(crate) fn into_lasting(self) -> StoreError {
         match self {
             StoreError::NoSpace(text)
@@ -155,8 +156,8 @@ impl StoreError {
         }
     }
 
-    /// Whether the same call may succeed soon: only room on the disk, a descriptor or memory
-    /// lacked, or a read has failed.
+    /// Whether the error is transient: a lack of disk space, descriptors or memory, or a failed
+    /// read. The same call may succeed soon.
     pub fn is_passing(&self) -> bool {
         matches!(
             self,

@@ -181,7 +181,7 @@ impl SubjectFilter {
         matches!(self, SubjectFilter::All)
     }
 
-    /// Whether a message of `subject` is among those asked for.
+    /// Whether `subject` matches the filter.
     pub fn matches(&self, subject: &[u8]) -> bool {
         match self {
             SubjectFilter::All => true,
@@ -207,7 +207,7 @@ impl SubjectFilter {
         count.saturating_mul(self.cost() as u64)
     }
 
-    /// What every matching subject starts with: for a quick look before [`SubjectFilter::matches`].
+    /// The prefix of every matching subject, for a cheap check before [`SubjectFilter::matches`].
     pub fn literal_prefix(&self) -> &[u8] {
         match self {
             SubjectFilter::Literal(literal) => literal,
@@ -222,8 +222,7 @@ impl SubjectFilter {
         }
     }
 
-    /// The filters this one is the union of: itself, or its parts. Never yields
-    /// [`SubjectFilter::Any`].
+    /// The parts of a union, or else the filter itself. Never yields [`SubjectFilter::Any`].
     pub fn parts(&self) -> SmallVec<[&SubjectFilter; 1]> {
         match self {
             SubjectFilter::Any(union) => union.literals.iter().chain(&union.wildcards).collect(),
@@ -248,9 +247,8 @@ impl SubjectFilter {
         }
     }
 
-    /// Calls `visit` for every matching subject of an index, each once, until it returns false;
-    /// returns whether it never did. Subjects come in the order of their bytes, unless the filter
-    /// is a union.
+    /// Calls `visit` once for every matching subject of an index. Stops and returns `false` if
+    /// `visit` returns `false`. Subjects come in byte order, unless the filter is a union.
     pub fn visit<V>(
         &self,
         tree: &SubjectTree<V>,

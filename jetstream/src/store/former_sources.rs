@@ -1,13 +1,13 @@
-//! How far the sources had come that a work queue or interest stream no longer has.
+//! The positions of the sources that were removed from a work queue or an interest stream.
 //!
 //! A position belongs to an index name, which changes with filters and destinations, so an edited
-//! source starts over. Such a stream has removed its finished jobs, and they would run again. The
-//! new source therefore passes over what its [`Predecessor`]s have stored.
+//! source starts over. The stream has removed its finished jobs, so the jobs would run again. The
+//! new source therefore skips the messages that its [`Predecessor`]s have stored.
 //!
-//! Invariant: an entry may be missing or behind, which only costs duplicates, but is never ahead.
+//! Invariant: an entry may be missing or behind, which only causes duplicates, but is never ahead.
 //!
-//! The entries are saved and exported among the positions, as `.<start time> <index name>`. No
-//! stream's name has a dot, so a Go server and version 0.1 take them for no source's.
+//! The entries are saved and exported among the positions, as `.<start time> <index name>`. A
+//! stream name cannot contain a dot, so a Go server and version 0.1 match the entries to no source.
 
 use crate::config::{RetentionPolicy, StreamConfig, StreamSource};
 use crate::store::source_positions::SourcePosition;
@@ -23,7 +23,7 @@ const MAX_KEY_BYTES: usize = 1_024;
 /// The most entries that each delivery of a source is compared with.
 const MAX_PREDECESSORS: usize = 8;
 
-/// A former source with the same origin and start as a present one.
+/// A former source with the same origin and start as a current source.
 #[derive(Clone, Debug)]
 pub(crate) struct Predecessor {
     /// Separated by form feeds, as in an index name.
@@ -33,7 +33,7 @@ pub(crate) struct Predecessor {
 }
 
 impl Predecessor {
-    /// Whether it has copied the origin's message with this sequence and subject.
+    /// Whether the former source has copied the origin's message with this sequence and subject.
     pub(crate) fn covers(&self, sequence: u64, subject: &[u8]) -> bool {
         let mut filters = self.filters.split(|byte| *byte == b'\x0c');
         sequence <= self.position.sequence && filters.any(|filter| match_literal(subject, filter))

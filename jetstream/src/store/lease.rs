@@ -1,7 +1,7 @@
 //! Lending a stream's store to another thread for slow work.
 //!
 //! Some work takes time proportional to a stream's size, so [`StoreLease::with`] runs that work on
-//! any thread. The stream's [`StoreSlot`] is no store, and makes each caller choose what happens
+//! any thread. The stream's [`StoreSlot`] is not a store, and makes each caller choose what happens
 //! during a lease:
 //!
 //! | Method | While a job has the store |

@@ -1,4 +1,4 @@
-//! The limits by which a store removes old messages when it stores new ones, or refuses those.
+//! The limits by which a store removes old messages or refuses new messages.
 
 use crate::config::{DiscardPolicy, StreamConfig};
 use crate::headers;
@@ -17,7 +17,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The limits of a configuration. Those that only refuse new messages do not count.
+    /// The limits of a configuration, except limits that only refuse new messages.
     pub fn of(config: &StreamConfig) -> Limits {
         let limit = |value: i64| limit(value).unwrap_or(0);
         let of_stream = |value| if config.discard == DiscardPolicy::Old { limit(value) } else { 0 };
@@ -63,12 +63,12 @@ impl Limits {
 pub(crate) struct Held {
     pub messages: u64,
     pub bytes: u64,
-    /// Messages with the subject of the new one.
+    /// The number of messages with the same subject as the new message.
     pub of_subject: u64,
 }
 
 /// How a message fits into a stream that discards new messages. Both stores and the leader of a
-/// replicated stream decide by it.
+/// replicated stream use this check.
 #[derive(Clone, Copy, Debug)]
 #[must_use = "the message may still be refused by `confirm`"]
 pub(crate) struct Admission {
@@ -103,8 +103,9 @@ impl Admission {
         Ok(Admission { replaces, needed_bytes: is_full.then_some(size) })
     }
 
-    /// Completes the check, and returns whether the message replaces the oldest of its subject.
-    /// `oldest_size` reads the size of that one, and is called only if the stream is full.
+    /// Completes the check, and returns whether the message replaces the oldest message of its
+    /// subject. `oldest_size` reads the size of the oldest message, and is called only if the
+    /// stream is full.
     pub(crate) fn confirm(
         self,
         oldest_size: impl FnOnce() -> StoreResult<u64>,
@@ -118,7 +119,7 @@ impl Admission {
     }
 }
 
-/// A limit as a configuration has it, where zero and less mean that there is none.
+/// Converts a configured limit. Zero and negative values mean no limit.
 pub(crate) fn limit(configured: i64) -> Option<u64> {
     u64::try_from(configured).ok().filter(|limit| *limit > 0)
 }

@@ -1,9 +1,9 @@
 //! Which expired messages are being replaced by delete markers or removed by proposal.
 //!
-//! With `subject_delete_marker_ttl`, a store does not remove what expires: the
-//! stream publishes a marker, or proposes the removal, and the store learns of the outcome when it
-//! is applied. Until then the message must not be proposed over and over, and must not count when
-//! asking whether another one is the last of its subject.
+//! With `subject_delete_marker_ttl`, a store does not remove what expires: the stream publishes a
+//! marker, or proposes the removal, and the store learns of the outcome when it is applied. Until
+//! then the message must not be proposed over and over, and must not count when asking whether
+//! another message is the last of its subject.
 
 use crate::store::{Cause, StoreEffect, ttl};
 use crate::util::clock::ClockStep;
@@ -37,7 +37,8 @@ impl MarkerProposals {
     }
 
     /// Decides about an expired message on a subject that holds `held` messages. Returns `None` if
-    /// it was proposed recently, else whether it is the subject's last and needs a marker.
+    /// the removal was proposed recently. Otherwise returns whether the message is the subject's
+    /// last message and needs a marker.
     pub(crate) fn propose(
         &mut self,
         sequence: u64,

@@ -9,7 +9,7 @@
 //!    above it (unless the stream's configuration asks for less).
 //!
 //! A lookup returns `None` only if the store knows that it has no such message. An error means that
-//! it cannot tell, and the caller must decide nothing from it.
+//! the answer is unknown, and the caller must not treat the error as absence.
 //!
 //! Loads take `&mut self` because stores keep caches and update lazy totals.
 
@@ -63,7 +63,7 @@ pub struct NewMessage<'a> {
     pub header: &'a [u8],
     /// The payload.
     pub payload: &'a [u8],
-    /// What the header says of its time to live; inert unless the stream allows it.
+    /// The time to live from the header. Has no effect unless the stream allows message TTLs.
     pub ttl: MessageTtl,
 }
 
@@ -74,7 +74,7 @@ pub struct Stored {
     pub sequence: StreamSequence,
     /// The timestamp of the message.
     pub timestamp: Timestamp,
-    /// The bytes the store accounts for it.
+    /// The accounted size of the message, in bytes.
     pub bytes: u64,
 }
 
@@ -103,9 +103,9 @@ pub struct Scrubbed {
 /// Followers must accept what their leader accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiscardNewCheck {
-    /// Refuse it: a leader, or a stream without replicas.
+    /// Refuse the message, as a leader or an unreplicated stream does.
     Enforce,
-    /// Accept it.
+    /// Accept the message.
     Skip,
 }
 
@@ -134,7 +134,7 @@ pub enum Access<'a> {
     Publish {
         /// The subject that is stored.
         subject: Cow<'a, [u8]>,
-        /// The size of its record.
+        /// The size of the message's record.
         bytes: u64,
         /// A subject whose last message is loaded first.
         last_of: Option<Cow<'a, [u8]>>,
@@ -175,7 +175,7 @@ impl Lookup {
         }
     }
 
-    /// How far the search got: the message's sequence, or where it gave up.
+    /// The sequence of the message that was found, or the sequence at which the search ended.
     pub fn sequence(&self) -> StreamSequence {
         match self {
             Lookup::Found(message) => message.sequence(),
@@ -217,23 +217,24 @@ pub enum StoreEffect {
     Added {
         /// The stream sequence of the added message.
         sequence: StreamSequence,
-        /// Bytes accounted for it.
+        /// The accounted size of the message, in bytes.
         bytes: u64,
     },
     /// A message was removed.
     Removed {
         /// The stream sequence of the removed message.
         sequence: StreamSequence,
-        /// The message's subject, or the filter of a purge that removed only it from files.
+        /// The message's subject. If a purge of a file store has removed only this message, the
+        /// filter of the purge.
         subject: Bytes,
-        /// Bytes accounted for it.
+        /// The accounted size of the message, in bytes.
         bytes: u64,
     },
     /// Many messages were removed at once: consumers must recount.
     RemovedMany {
         /// The number of removed messages.
         messages: u64,
-        /// Bytes accounted for them.
+        /// The accounted size of the removed messages, in bytes.
         bytes: u64,
     },
     /// The messages in the [`StoreEffect::RemovedMany`] of a purge, or no messages if the purge has
@@ -257,19 +258,19 @@ pub enum StoreEffect {
     /// The stream is to publish this message to itself, through its usual path: a delete marker or
     /// a scheduled message.
     Publish {
-        /// The subject; of a scheduled message its target.
+        /// The subject, which is the target in the case of a scheduled message.
         subject: Bytes,
         /// The header block.
         header: Bytes,
         /// The payload.
         payload: Bytes,
-        /// Why it is due.
+        /// Why the message is published.
         cause: Cause,
     },
-    /// The store has found damage. Only its owner knows whether another copy exists. The figures
-    /// cover all that was found since the store was opened.
+    /// The store has found corruption. Only the store's owner knows whether another copy exists.
+    /// The figures cover all corruption found since the store was opened.
     Unreadable {
-        /// How many messages it cannot read; 0 if it cannot tell what the damaged bytes held.
+        /// The number of unreadable messages, or 0 if the content of the corrupt bytes is unknown.
         messages: u64,
         /// The lowest unreadable sequence.
         first: u64,
@@ -288,8 +289,9 @@ pub enum StoreEffect {
     },
 }
 
-/// The expired message or the schedule for which a timer publishes a message. That removes what the
-/// subject holds, so it is right only while the cause is stored and nothing has succeeded it.
+/// The expired message or the schedule for which a timer publishes a message. The publish removes
+/// the subject's messages, so the publish is valid only while the cause is stored and has no
+/// successor.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cause {
     /// The sequence of the expired message or the schedule.
@@ -298,7 +300,7 @@ pub struct Cause {
     pub subject: Bytes,
     /// The store's last sequence when the timer ran.
     pub seen: StreamSequence,
-    /// Whether it is a schedule.
+    /// Whether the cause is a schedule.
     pub is_schedule: bool,
 }
 
@@ -309,32 +311,32 @@ pub struct SnapshotRequest {
     pub check_messages: bool,
     /// The consumers to include.
     pub consumers: Vec<ConsumerSnapshot>,
-    /// When the snapshot is taken; the archive's entries carry it.
+    /// The time of the snapshot, which becomes the timestamp of the archive's entries.
     pub now: Timestamp,
 }
 
 /// A consumer's files in a snapshot, in the clear.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConsumerSnapshot {
-    /// The name of its directory.
+    /// The name of the consumer's directory.
     pub name: String,
     /// The contents of `meta.inf`.
     pub meta: Bytes,
-    /// The encoded state, or the text of the error that kept it from being encoded.
+    /// The encoded state, or the text of the encoding error.
     pub state: Result<Bytes, String>,
 }
 
 /// A snapshot being read out.
 pub struct Snapshot {
-    /// The state of the stream when it was taken.
+    /// The state of the stream when the snapshot was taken.
     pub state: StreamState,
-    /// The archive. Reading it does not hinder the store.
+    /// The archive. Reading the archive does not block the store.
     pub archive: Box<dyn Read + Send>,
 }
 
 /// A source of random bytes, supplied by the driver.
 pub trait RandomSource {
-    /// Fills `buffer` with bytes that cannot be guessed.
+    /// Fills `buffer` with cryptographically secure random bytes.
     fn fill(&mut self, buffer: &mut [u8]);
 }
 
@@ -370,7 +372,7 @@ pub trait Store: Send {
     /// [`Store::store_raw_message`].
     fn skip(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<StreamSequence>;
 
-    /// Like [`Store::skip`], for a message nobody is interested in: it also dates the last
+    /// Like [`Store::skip`], for a message without interest. Also sets the timestamp of the last
     /// sequence.
     fn skip_no_interest(
         &mut self,
@@ -396,24 +398,24 @@ pub trait Store: Send {
     /// Panics when an invariant of the store does not hold. It may visit every message.
     fn check_invariants(&self);
 
-    /// Whether the store was opened as a clean stop of a Go server or of version 0.1.0 left it.
+    /// Whether the store was opened after a clean shutdown of a Go server or of version 0.1.0.
     fn is_taken_over(&self) -> bool;
 
     /// Whether removals are still persisted while the store cannot accept messages.
     fn keeps_removals(&self) -> bool;
 
-    /// Whether a message of so many bytes would find room on the disk.
+    /// Whether the disk has space for a message of `bytes` bytes.
     fn has_room(&mut self, bytes: u64) -> bool;
 
     /// Flushes without waiting for the disk. Returns `false` if the next flush or the start of a sync
     /// will block, for example to free space on a full disk. Those calls also report any error.
     fn try_flush(&mut self) -> bool;
 
-    /// Hands everything appended to the operating system, so that it survives a kill of the process.
+    /// Writes all appended data to the operating system, so that the data survives a process crash.
     fn flush(&mut self) -> StoreResult<()>;
 
-    /// Makes everything appended so far survive a power loss; returns the last sequence that
-    /// does. A memory store has nothing to do and returns its last sequence.
+    /// Makes all appended data durable with fsync, so that the data survives a power loss. Returns
+    /// the last durable sequence. A memory store only returns its last sequence.
     fn sync(&mut self) -> StoreResult<StreamSequence>;
 
     /// The asynchronous form of [`Store::sync`]. If it returns a job, run that on any thread, then
@@ -441,7 +443,7 @@ pub trait Store: Send {
     /// Whether `access` can do without loading or indexing a whole block.
     fn is_cached(&mut self, access: &Access<'_>) -> bool;
 
-    /// Loads the blocks that `access` needs. An error is left for the access itself to meet.
+    /// Loads the blocks that `access` needs. Errors are left for the access itself to report.
     fn prefetch(&mut self, access: &Access<'_>);
 
     /// Starts the store's part in a round of the [memory budget](crate::memory_budget). Stores with
@@ -452,7 +454,8 @@ pub trait Store: Send {
     /// their file, but never syncs.
     fn release_memory(&mut self);
 
-    /// The message at `sequence`. One that was lost to damage is [`StoreError::CorruptMessage`].
+    /// Loads the message at `sequence`. Fails with [`StoreError::CorruptMessage`] if the message
+    /// was lost to corruption.
     fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>>;
 
     /// Like [`Store::load`], but a lost message that no peer can send again counts as deleted.
@@ -475,21 +478,22 @@ pub trait Store: Send {
         allowance: &mut u64,
     ) -> StoreResult<Search>;
 
-    /// The metadata of the first message at or after `start`. A file store takes it from the
-    /// summary of the block, if there is one.
+    /// The metadata of the first message at or after `start`. A file store reads the metadata from
+    /// the block's summary, if the block has a summary.
     fn next_metadata(&mut self, start: StreamSequence) -> StoreResult<Option<MessageMetadata>>;
 
-    /// The sequence of the first message at or after `start`. A file store reads nothing for it.
+    /// The sequence of the first message at or after `start`. Does not read from the disk.
     fn next_sequence_from(&mut self, start: StreamSequence) -> Option<StreamSequence>;
 
     /// The first and last sequence of the next span, from `start` on, whose messages may have a
-    /// `Nats-Msg-Id`. Those between `start` and the span have none. `None` if no later one has.
+    /// `Nats-Msg-Id`. The messages between `start` and the span have no id. Returns `None` if no
+    /// later message has an id.
     fn next_span_with_ids(&self, start: StreamSequence)
     -> Option<(StreamSequence, StreamSequence)>;
 
     /// The first and last sequence of the last span, up to `start`, that may have a message from a
-    /// wanted source. `None` if there is none. `is_wanted` gets a header, and must judge only by
-    /// which source that names.
+    /// wanted source. Returns `None` if there is no such span. `is_wanted` gets a header, and must
+    /// decide only by the source that the header names.
     fn previous_span_from_source(
         &self,
         start: StreamSequence,
@@ -520,8 +524,9 @@ pub trait Store: Send {
         filter: &SubjectFilter,
     ) -> StoreResult<SimpleState>;
 
-    /// The number of messages of every matching subject, in the order of their bytes. The filter
-    /// is a text because an empty one means everything in files and nothing in memory.
+    /// The number of messages of every matching subject, in byte order of the subjects. The filter
+    /// is a text because an empty filter matches everything in a file store and nothing in a memory
+    /// store.
     fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>>;
 
     /// The last sequences, at or below `max_sequence` (0 for any), of all subjects that match any
@@ -549,10 +554,11 @@ pub trait Store: Send {
     /// The state without lists; cheap.
     fn fast_state(&self) -> StreamState;
 
-    /// Bytes taken including what is deleted but not yet reclaimed, and bytes accounted for.
+    /// Returns the bytes in use, including deleted messages whose space is not reclaimed yet, and
+    /// the accounted bytes.
     fn utilization(&self) -> StoreResult<(u64, u64)>;
 
-    /// Removes a message for good; false when it was gone already.
+    /// Removes a message permanently. Returns `false` if the message was already removed.
     fn remove(&mut self, sequence: StreamSequence) -> StoreResult<bool>;
 
     /// Whether [`Store::flush`] would first wait for the syncs of a purge.
@@ -561,11 +567,11 @@ pub trait Store: Send {
     /// Whether the next removal must first wait for the disk, as [`Store::prepare_removal`] does.
     fn removal_waits(&self) -> bool;
 
-    /// Does the disk work that must precede a removal, so that another thread can wait for it. It
-    /// lasts until a limit displaces the next message.
+    /// Does the disk work that must precede a removal, so that another thread can wait for the
+    /// disk. The preparation is valid until a limit displaces the next message.
     fn prepare_removal(&mut self) -> StoreResult<()>;
 
-    /// Like [`Store::remove`], and overwrites its bytes.
+    /// Like [`Store::remove`], and overwrites the message's bytes.
     fn erase(
         &mut self,
         sequence: StreamSequence,
@@ -584,22 +590,22 @@ pub trait Store: Send {
     /// Removes everything above `sequence`, which becomes the last; 0 resets the store.
     fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()>;
 
-    /// Tells the store whether peers can send lost messages again. If so, it remembers them over
-    /// restarts, and a search that would pass one fails with
+    /// Tells the store whether peers can send lost messages again. If so, the store remembers the
+    /// lost sequences across restarts, and a search that would skip a lost message fails with
     /// [`StoreError::CorruptMessage`].
     fn set_replicated(&mut self, is_replica: bool);
 
     /// The first and the last lost message of a replica. A store in memory loses none.
     fn lost(&self) -> Option<(StreamSequence, StreamSequence)>;
 
-    /// The first message of the block that the disk has last refused to read, until
-    /// [`Store::scrub`] has read that block or it has no messages.
+    /// The first message of the block with the latest read error, until [`Store::scrub`] has read
+    /// the block or the block has no messages.
     fn unreadable(&self) -> Option<StreamSequence>;
 
-    /// Counts the messages as lost that `state` has and this replica has removed.
+    /// Marks a message as lost if `state` has the message and this replica has removed it.
     fn mark_missing(&mut self, state: &ReplicatedState);
 
-    /// Puts back those of `messages` that are lost, durably; returns how many.
+    /// Durably restores each of `messages` that is lost. Returns the number of restored messages.
     fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64>;
 
     /// The sequences from `first` to `last` whose messages are lost, lowest first.
@@ -608,11 +614,11 @@ pub trait Store: Send {
     /// Counts the lost messages from `first` to `last` as deleted.
     fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence);
 
-    /// Reads a part of the store from the disk, at `from` or behind it, and checks it: damaged
-    /// messages become lost ones. `None` at the end.
+    /// Reads and verifies a part of the store on the disk, at or after `from`. Corrupt messages are
+    /// marked as lost. Returns `None` at the end of the store.
     fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
 
-    /// Like [`Store::scrub`], but past the page cache, which may hide damage on the disk.
+    /// Like [`Store::scrub`], but bypasses the page cache, which may hide corruption on the disk.
     fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
 
     /// Removes the sequences that another replica has deleted.
@@ -622,13 +628,13 @@ pub trait Store: Send {
     /// proposals.
     fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>>;
 
-    /// Takes over a changed configuration and enforces it.
+    /// Applies a changed configuration and enforces its limits.
     fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()>;
 
     /// The stream's position in each of its sources.
     fn source_positions(&self) -> SourcePositions;
 
-    /// See [`SourcePositions::import`]. The next sync makes them durable.
+    /// See [`SourcePositions::import`]. The next sync makes the positions durable.
     fn import_source_positions(&mut self, positions: Option<ExportedPositions>);
 
     /// Records a source position that was recovered from the stream's messages.
@@ -646,15 +652,15 @@ pub trait Store: Send {
     /// Tells the store how many consumers the stream has, for its state.
     fn set_consumers(&mut self, count: u64);
 
-    /// Forgets which removals, markers and scheduled messages were already proposed: this server
-    /// became leader or stopped being it.
+    /// Forgets which removals, markers and scheduled messages were already proposed. Called when
+    /// this server gains or loses leadership.
     fn reset_proposals(&mut self);
 
     /// Passes an event to the store's schedules, if it has any.
     fn record_schedule_event(&mut self, event: ScheduleEvent, now: Timestamp);
 
     /// Sets whether expired messages get a [`StoreEffect::ProposeRemoval`] even without delete
-    /// markers. Those that are long overdue still follow the [`AgeRule`].
+    /// markers. Messages that are long overdue still follow the [`AgeRule`].
     fn set_proposes_expiry(&mut self, proposes: bool);
 
     /// Sets what becomes of expired messages that get no [`StoreEffect::ProposeRemoval`].
@@ -686,7 +692,7 @@ pub trait Store: Send {
     /// An archive of the stream in the form of servers before 2.15.
     fn snapshot(&mut self, request: SnapshotRequest) -> StoreResult<Snapshot>;
 
-    /// Closes the store, writing what it holds back. Every call after it fails with
+    /// Writes any buffered data and closes the store. Every later call fails with
     /// [`StoreError::Closed`].
     fn stop(&mut self, now: Timestamp) -> StoreResult<()>;
 

@@ -38,7 +38,7 @@ enum Limit {
 }
 
 impl ReadMeter {
-    /// Runs `read` with an `allowance`, and subtracts what it has spent. `None` if it gave up.
+    /// Runs `read`, and subtracts its cost from `allowance`. Returns `None` if the read gave up.
     #[inline(always)]
     pub(crate) fn run<S: Store + ?Sized, T>(
         store: &mut S,
@@ -62,7 +62,7 @@ impl ReadMeter {
         Err(StoreError::WouldBlock)
     }
 
-    /// Announces work that costs this much. It is allowed while anything is left.
+    /// Announces work of the given cost. The work is allowed while any allowance is left.
     #[inline]
     pub(crate) fn spend(&self, cost: u64) -> StoreResult<()> {
         match self.0.get() {
@@ -74,9 +74,9 @@ impl ReadMeter {
         Ok(())
     }
 
-    /// Matches one subject of a scan, and pays for what that costs beyond an ordinary match. False
-    /// if the read gives up. Its result is discarded then, so the store must keep nothing that
-    /// follows from a mismatch without checking [`ReadMeter::is_exceeded`].
+    /// Matches one subject of a scan, and charges the cost that exceeds an ordinary match. Returns
+    /// `false` if the read gives up. The result of the read is then discarded, so the store must
+    /// check [`ReadMeter::is_exceeded`] before caching anything that follows from a mismatch.
     #[inline]
     pub(crate) fn matches(&self, filter: &SubjectFilter, subject: &[u8]) -> bool {
         let extra = filter.cost() - 1 + subject.len() / BYTES_OF_A_MATCH;
@@ -88,8 +88,8 @@ impl ReadMeter {
         if self.can_walk(filter, tree) { Ok(()) } else { self.give_up() }
     }
 
-    /// Pays for a search of `tree`, unless it is too long. A wildcard may visit every subject with
-    /// its literal prefix.
+    /// Charges for a search of `tree`, unless the search is too long. A wildcard may visit every
+    /// subject with its literal prefix.
     pub(crate) fn can_walk<V>(&self, filter: &SubjectFilter, tree: &SubjectTree<V>) -> bool {
         if self.0.get() == Limit::None || matches!(filter, SubjectFilter::Literal(_)) {
             return true;

@@ -1,8 +1,8 @@
 //! A stream's position in each of its sources.
 //!
-//! A store remembers the last message of every configured source that it took in, so that sourcing
-//! goes on where it was after all of its messages were removed. The file `sources.db` keeps that
-//! over restarts:
+//! A store remembers the last message of every configured source that it has stored, so that
+//! sourcing resumes at the same position even after all messages were removed. The file
+//! `sources.db` keeps the positions across restarts:
 //! ```text
 //! u8 1 | u64 LE number of entries | u64 LE stamp | entries | times
 //! entry: uvarint len, index name | uvarint sequence | uvarint len, identity
@@ -11,9 +11,10 @@
 //! The stamp is the first stream sequence that the entries do not cover. A Go server ignores the
 //! times, and writes none.
 //!
-//! Sequence 0 says that nothing of a source was stored yet, so it starts where it is configured to.
-//! A Go server writes no such entries, and passes no positions to replicas or backups. The position
-//! of a source that it leaves out is *lost*: its messages may have been stored and removed.
+//! Sequence 0 says that nothing of a source was stored yet, so the source begins at its configured
+//! start. A Go server writes no such entries, and passes no positions to replicas or backups. The
+//! position of a source that a Go server omits is *lost*: its messages may have been stored and
+//! removed.
 
 use crate::config::{RetentionPolicy, StreamConfig, StreamSource};
 use crate::headers;
@@ -30,7 +31,7 @@ const MAX_POSITIONS: usize = 2_000;
 /// Nor is one added if the index names would take more than this: a publisher can make them up.
 /// Twice the limit of a stream's configuration.
 const MAX_NAMES_BYTES: usize = 1024 * 1024;
-/// The longest identity of an origin. Those that servers make have 8 bytes.
+/// The maximum length of an origin's identity. Servers generate identities of 8 bytes.
 pub(crate) const MAX_IDENTITY_BYTES: usize = 64;
 
 /// The last message of a source that was stored.
@@ -45,7 +46,7 @@ pub struct SourcePosition {
     pub stored: Timestamp,
 }
 
-/// Positions by index name, as catch-ups and backups carry them; `None` for one that is lost.
+/// Positions by index name, as catch-ups and backups carry them. A lost position is `None`.
 pub type ExportedPositions = BTreeMap<String, Option<SourcePosition>>;
 
 /// The positions of a stream's sources, by index name
@@ -67,7 +68,7 @@ impl SourcePositions {
         positions
     }
 
-    /// Forgets sources that are not configured, and adds those that are new.
+    /// Removes the sources that are no longer configured, and adds the new sources.
     pub fn follow(&mut self, sources: &[StreamSource]) {
         let mut before = std::mem::take(&mut self.sources);
         let names = sources.iter().map(|source| index_name(source).into_bytes());
@@ -79,7 +80,7 @@ impl SourcePositions {
             .collect();
     }
 
-    /// Follows an update of the configuration, and remembers how far the removed sources had come.
+    /// Applies a configuration update, and remembers the positions of the removed sources.
     pub(crate) fn update(&mut self, old: &StreamConfig, new: &StreamConfig) {
         for (name, key) in removed_sources(old, new) {
             if let Some(position) = self.get(&name).cloned() {
@@ -121,8 +122,8 @@ impl SourcePositions {
         self.sources.is_empty()
     }
 
-    /// Records a message that was stored, if it is from a source. The last one counts, not the
-    /// one with the highest sequence: an origin may start anew.
+    /// Records a stored message if the message is from a source. The latest message sets the
+    /// position, even with a lower sequence, because an origin may start over.
     #[inline]
     pub fn record(&mut self, header: &[u8], stored: Timestamp) {
         if !self.sources.is_empty() && !header.is_empty() {
@@ -188,9 +189,9 @@ impl SourcePositions {
                 <= MAX_NAMES_BYTES
     }
 
-    /// Completes an index name from a header in which the Go server has cut the destinations off at
-    /// their first space. A name that fits several sources stays as it is: with the position of
-    /// another source, one would skip messages.
+    /// Completes an index name from a header in which the Go server has truncated the destinations
+    /// at their first space. A name that fits several sources stays unchanged, because a source
+    /// would skip messages if given the position of another source.
     pub(crate) fn full_name(&self, name: &str) -> String {
         let start = format!("{name} ").into_bytes();
         let later = self.sources.range(start.clone()..).map(|(full, _)| full);
@@ -201,7 +202,7 @@ impl SourcePositions {
         }
     }
 
-    /// The position of a source, if anything of it was stored.
+    /// The position of a source, if any message of the source was stored.
     pub fn get(&self, index_name: &str) -> Option<&SourcePosition> {
         self.sources.get(index_name.as_bytes())?.as_ref().filter(|position| position.sequence > 0)
     }
@@ -219,8 +220,8 @@ impl SourcePositions {
         present.chain(former).collect()
     }
 
-    /// Takes over the positions of the store from which this one has got its messages. Without
-    /// them, the positions that those messages have not shown are lost.
+    /// Adopts the positions of the store from which this store has received its messages. If
+    /// `exported` is `None`, the positions that the messages have not shown are lost.
     pub fn import(&mut self, exported: Option<ExportedPositions>) {
         let Some(all) = exported else { return self.forget(|position| position.sequence == 0) };
         for (name, position) in all {
@@ -245,7 +246,7 @@ impl SourcePositions {
         self.sources.iter().filter_map(|(name, at)| Some((name.as_slice(), at.as_ref()?)))
     }
 
-    /// The sources of which anything was stored, by their index names.
+    /// The sources from which a message was stored, by index name.
     pub(crate) fn known(&self) -> impl Iterator<Item = (&[u8], &SourcePosition)> {
         self.recorded().filter(|(_, position)| position.sequence > 0)
     }
@@ -268,10 +269,11 @@ impl SourcePositions {
         Some(file)
     }
 
-    /// Takes over what `sources.db` knows of configured and former sources; returns the stamp.
+    /// Loads the positions of configured and former sources from `sources.db`, and returns the
+    /// stamp.
     ///
     /// # Errors
-    /// What is wrong with the file, as the log tells it. Nothing is taken over then.
+    /// The file is invalid; the error is a text for the log. No position is loaded then.
     pub fn decode(&mut self, file: &[u8]) -> Result<u64, &'static str> {
         let mut rest = file;
         let (count, stamp) = take_header(&mut rest).map_err(|error| match error {
@@ -298,7 +300,8 @@ impl SourcePositions {
     }
 }
 
-/// The identity in a field of a header. It is unknown, and so empty, if no server has made it.
+/// The identity in a field of a header. An identity that no server can have generated is returned
+/// as empty, which means unknown.
 pub(crate) fn usable_identity(field: Option<&[u8]>) -> &[u8] {
     field.filter(|it| it.len() <= MAX_IDENTITY_BYTES && it.is_ascii()).unwrap_or_default()
 }
@@ -354,7 +357,7 @@ pub fn put_entry(out: &mut Vec<u8>, name: &[u8], position: &SourcePosition) {
     out.extend_from_slice(position.identity.as_bytes());
 }
 
-/// Takes an entry off the front of `input`; `None` when it breaks off.
+/// Consumes an entry from the front of `input`. Returns `None` if the entry is truncated.
 pub fn take_entry<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], SourcePosition)> {
     let name = take_text(input)?;
     let sequence = take_uvarint(input)?;

@@ -1,7 +1,7 @@
-//! Which messages expire when, and the file that remembers it.
+//! The expiry times of messages.
 //!
-//! Its file is `thw.db`. The Go server hashes expiries into a wheel of one-second slots; an
-//! ordered set gives the same answers, fires in order, knows the next expiry exactly, and needs
+//! The times are saved in `thw.db`. The Go server hashes expiries into a wheel of one-second slots;
+//! an ordered set gives the same answers, fires in order, knows the next expiry exactly, and needs
 //! no per-slot maps.
 //!
 //! File layout, integers little endian:
@@ -30,10 +30,10 @@ pub enum WheelDecodeError {
     /// Shorter than the header.
     #[error("short buffer")]
     ShortBuffer,
-    /// Of an unknown version.
+    /// The file has an unknown version.
     #[error("thw: encoded version not known")]
     UnknownVersion,
-    /// An entry breaks off.
+    /// An entry is truncated.
     #[error("unexpected EOF")]
     UnexpectedEof,
 }
@@ -70,7 +70,7 @@ impl TimeWheel {
         self.entries.insert((expiry.nanos(), sequence));
     }
 
-    /// Forgets an entry; false when there is none.
+    /// Removes an entry. Returns `false` if the entry does not exist.
     pub fn remove(&mut self, sequence: u64, expiry: Timestamp) -> bool {
         self.entries.remove(&(expiry.nanos(), sequence))
     }

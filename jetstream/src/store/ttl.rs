@@ -33,7 +33,7 @@ impl MessageTtl {
         }
     }
 
-    /// The time to live a header block names; unset without the field or with an empty one.
+    /// The time to live in a header block. Unset if the field is absent or empty.
     pub fn of_header(header: &[u8]) -> Result<MessageTtl, InvalidTtl> {
         match headers::value(header, headers::TTL) {
             None | Some([]) => Ok(MessageTtl::Unset),
@@ -41,7 +41,7 @@ impl MessageTtl {
         }
     }
 
-    /// When a message stored at `stored` expires, if this makes it expire.
+    /// When a message stored at `stored` expires, or `None` if this time to live sets no expiry.
     pub fn expiry(self, stored: Timestamp) -> Option<Timestamp> {
         match self {
             MessageTtl::Seconds(seconds) if seconds > 0 => {
@@ -52,7 +52,7 @@ impl MessageTtl {
     }
 }
 
-/// Whether a header block is that of a delete marker, ours or a key-value client's.
+/// Whether a header block belongs to a delete marker of the server or of a key-value client.
 pub(crate) fn is_delete_marker(header: &[u8]) -> bool {
     headers::has_value(header, headers::MARKER_REASON)
         || headers::value(header, headers::KV_OPERATION) == Some(b"PURGE")

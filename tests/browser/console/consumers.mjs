@@ -10,9 +10,9 @@ export default {
     await user.sees(/Searched 60, to the end/);
     await user.sees(/^#42\|.*$/, "tbody tr");
     await user.click("#42");
-    await user.sees(/Dead letter A worker rejected it: no exchange rate for CHF/);
+    await user.sees(/Dead letter Rejected by a worker: no exchange rate for CHF/);
     await user.sees(/analytics\|Not delivered yet No client is asking/);
-    await user.sees(/shipping-us\|Not for it/);
+    await user.sees(/shipping-us\|Filtered out/);
     await user.inspect("message");
 
     await user.click("billing");
@@ -47,7 +47,7 @@ export default {
     await user.sees(/analytics\|No workers/);
     await user.inspect("consumers");
     await user.click("shipping-eu");
-    await user.sees(/Stalled\. Its limit of 2 unacknowledged messages is reached/);
+    await user.sees(/Stalled\. The limit of 2 unacknowledged messages is reached/);
     await user.sees(/Oldest unacknowledged message[^]*#1\|.*"order":1001/);
     await user.inspect("consumer");
   },
@@ -91,7 +91,7 @@ export default {
     await user.click("Pause");
     const pause = await user.command();
     await user.submit("Pause");
-    await user.sees(/It is paused until/);
+    await user.sees(/The consumer is paused until/);
     await user.click("Resume");
     await user.submit("Resume");
     await eventually(async () => assert.ok(!(await info()).paused));

@@ -166,8 +166,8 @@ export default {
 
     for (const [sequence, expected] of [
       [2, /once\|Finished[^]*twice\|Finished/],
-      [3, /once\|Finished[^]*twice\|Unacknowledged It was delivered 1 time/],
-      [1, /once\|Failed It reached the delivery limit[^]*twice\|Failed/],
+      [3, /once\|Finished[^]*twice\|Unacknowledged The message was delivered 1 time/],
+      [1, /once\|Failed The message reached the delivery limit[^]*twice\|Failed/],
     ]) {
       await user.go("message", { stream: "SCANS", sequence });
       await user.sees(expected);

@@ -35,8 +35,8 @@ async function write(
     if (!(error instanceof ApiError && WRONG_SEQUENCE.includes(error.code))) throw error;
     throw new Error(
       entry
-        ? `Someone has changed this key since revision ${entry.sequence}. Nothing was saved: close this to see the new value.`
-        : "This key has a history already. Open it, and edit it there.",
+        ? `Someone has changed this key since revision ${entry.sequence}. Nothing was saved: close this dialog to see the new value.`
+        : "This key has a history already. Open the key to edit its value.",
     );
   }
 }
@@ -59,7 +59,7 @@ export function PutKey({ bucket, name: given, entry }: Props) {
     >
       {!given && <Input label="Key" value={name} set={setName} required />}
       {text === undefined && (
-        <Notice tone="warn">The present value is not plain text. What you type replaces all of it.</Notice>
+        <Notice tone="warn">The current value is not plain text. Your input replaces the whole value.</Notice>
       )}
       <Input label="Value" value={value} set={setValue} rows={8} />
     </Change>

@@ -180,7 +180,7 @@ export function Reset({ names }: Named) {
         label="Sequence"
         value={sequence}
         set={setSequence}
-        placeholder="that of the oldest unacknowledged message"
+        placeholder="oldest unacknowledged sequence"
       />
     </Change>
   );
@@ -198,7 +198,7 @@ export function DeleteConsumer({ names }: Named) {
     >
       <p>
         The consumer's position is lost, and its workers get no more messages. A stream with interest
-        retention also removes what only this consumer was waiting for.
+        retention also removes the messages that only this consumer was waiting for.
       </p>
     </Change>
   );

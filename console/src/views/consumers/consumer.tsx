@@ -151,8 +151,8 @@ function Oldest({ info: { stream_name: stream, name, num_ack_pending } }: { info
             columns={messageColumns(stream)}
             empty={
               rows
-                ? "There is none."
-                : "It is the first that this consumer has delivered. The server does not say which that was."
+                ? "There is no such message."
+                : "The oldest unacknowledged message is the first message that this consumer delivered. The server does not report its sequence."
             }
           />
         )}

@@ -218,8 +218,8 @@ function Steps({ store, stream, consumer, plan }: Selection & { plan: Plan }) {
       <p>
         The workers of <b>{visible(consumer)}</b> get {many(accepted.length, "message")} again,{" "}
         {isSingle ? "on the subject" : "on subjects such as"} <code>{visible(example.subject)}</code>. A dead
-        letter is removed once its copy is stored for them. Subscribers, mirrors and sources of the subject
-        get the copy too. No configuration changes.
+        letter is removed once its copy is stored for the consumer. Subscribers, mirrors and sources of the
+        subject get the copy too. No configuration changes.
       </p>
       {bystanders.length > 0 && (
         <Notice tone="warn">

@@ -32,7 +32,7 @@ const ORDERS = {
   "": "Oldest first",
   msgs_from: "Most published",
   msgs_to: "Most received",
-  pending: "Most not read yet",
+  pending: "Most pending bytes",
   subs: "Most subscriptions",
 };
 const FIGURES = new Map<string, keyof Connection>([
@@ -153,7 +153,7 @@ function Disconnect({ client: { cid, name, server } }: { client: Row }) {
       done={`Disconnected ${label}.`}
     >
       <p>
-        {serverName(server.name)} closes connection {String(cid)}. Most clients connect again by themselves.
+        {serverName(server.name)} closes connection {String(cid)}. Most clients reconnect automatically.
       </p>
     </Change>
   );

@@ -32,7 +32,7 @@ function Hop({ reports, hop }: Props & { hop: string }) {
         {events.length === 0 && (
           <li>
             <Badge tone="warn" label="Dropped" />{" "}
-            {visible(ingress?.error ?? "Nobody subscribes to it, and no stream stores it.")}
+            {visible(ingress?.error ?? "Nobody subscribes to the subject, and no stream stores the message.")}
           </li>
         )}
         {events.map((event) => {
@@ -60,7 +60,7 @@ function describe(event: TraceEvent): [label: string, tone: Tone, text: string] 
       return ["Service import", "plain", `to account ${event.acc} as ${event.to}`];
     case "js":
       return event.nointerest
-        ? ["Stream", "warn", `${event.stream} drops it: no consumer wants it`]
+        ? ["Stream", "warn", `${event.stream} drops the message: no consumer has interest`]
         : ["Stream", "good", `${event.stream}`];
     default: {
       const parts = [

@@ -23,7 +23,7 @@ export function Fates({ stream, message }: { stream: string; message: Stored }) 
     [stream, offset()],
   );
   return (
-    <Card title="What became of it">
+    <Card title="Status in each consumer">
       <Loaded query={query}>
         {({ rows, total }) => (
           <>
@@ -91,12 +91,13 @@ function Fate({ info, message }: { info: ConsumerInfo; message: Stored }) {
         <ReplayButton stream={search.stream} letter={letter} />
       </div>
     );
-  const doubt = error?.message ?? (search?.next !== undefined && "There are too many to search here.");
+  const doubt =
+    error?.message ?? (search?.next !== undefined && "There are too many dead letters to search here.");
   return (
     <>
       <State {...verdict} />
       {unacked.error && <Notice tone="warn">{unacked.error.message}</Notice>}
-      {doubt && <Notice tone="warn">It may be among the dead letters. {doubt}</Notice>}
+      {doubt && <Notice tone="warn">The message may be among the dead letters. {doubt}</Notice>}
     </>
   );
 }

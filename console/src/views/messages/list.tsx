@@ -49,8 +49,8 @@ export function Messages({ stream, isQueue }: { stream: string; isQueue?: boolea
       />
       {isQueue && (
         <div class="foot">
-          This stream removes what its consumers are done with. A message that has failed may be among a
-          consumer's dead letters.
+          This stream removes the messages that its consumers have processed. A message that has failed may be
+          among a consumer's dead letters.
         </div>
       )}
     </Card>

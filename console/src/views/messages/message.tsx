@@ -59,14 +59,14 @@ export function MessageView() {
       </Title>
       {letter && (
         <Notice tone="warn">
-          {letter.doubt ? "Its headers call this a dead letter of" : "This is a dead letter of"}{" "}
+          {letter.doubt ? "The headers mark this message as a dead letter of" : "This is a dead letter of"}{" "}
           <Link to="consumer" stream={letter.stream} consumer={letter.consumer}>
             {letter.consumer}
           </Link>
           .{" "}
           {visible(
             letter.doubt
-              ? `They are not confirmed, so it cannot be replayed. ${letter.doubt}`
+              ? `The headers are not confirmed, so the message cannot be replayed. ${letter.doubt}`
               : `${letter.why}.`,
           )}
         </Notice>

@@ -16,7 +16,7 @@ export const STREAM_SETTINGS: Setting[] = [
   text("name", "Name", { isFixed: true, required: true }),
   {
     label: "Subjects",
-    hint: "Such as orders.>, with spaces between several.",
+    hint: "For example, orders.>. Separate several subjects with spaces.",
     read: (config) => [config.subjects].flat().join(" "),
     write: (config, typed) => ({ ...config, subjects: words(typed) }),
   },
@@ -43,7 +43,7 @@ export const STREAM_SETTINGS: Setting[] = [
   },
   quantity("max_bytes", "Size limit", BYTES, -1, { hint: "Such as 500MB or 1GB, which is 1 GiB." }),
   quantity("max_msgs", "Message limit", PLAIN, -1),
-  text("discard", "When it is full", {
+  text("discard", "When the stream is full", {
     options: { old: "Remove the oldest messages", new: "Refuse new messages" },
   }),
 ];

@@ -56,7 +56,8 @@ export function Replicas({
         done="The leader has stepped down."
       >
         <p>
-          {cluster.leader} hands the {kind} over to another replica. Clients may notice a short pause.
+          {cluster.leader} transfers the leadership of the {kind} to another replica. Clients may notice a
+          short pause.
         </p>
       </Change>
     </Action>
@@ -96,7 +97,7 @@ export function Sources({ info: { mirror, sources = [] } }: { info: StreamInfo }
     <Card title={mirror ? "Mirror of" : "Sources"}>
       <Table
         rows={mirror ? [mirror] : sources}
-        empty="This stream copies from no other."
+        empty="This stream is not a mirror, and has no sources."
         columns={[
           [
             "Stream",

@@ -98,7 +98,7 @@ function Progress({ plan }: { plan: Plan }) {
         verb="Stop"
         command={nats("request", [`${BALANCE}.CANCEL`, ""])}
         run={(session) => session.ask(`${BALANCE}.CANCEL`)}
-        done="The queued moves are dropped."
+        done="The queued moves are cancelled."
       >
         <p>
           Moves that are under way finish. The other moves are cancelled, including the moves of an

@@ -60,7 +60,7 @@ export function Cluster() {
               done="The meta leader has stepped down."
             >
               <p>
-                {status.meta_leader} hands the leadership of the cluster to another server. Streams and
+                {status.meta_leader} transfers the leadership of the cluster to another server. Streams and
                 consumers keep their leaders, and keep working.
               </p>
             </Change>

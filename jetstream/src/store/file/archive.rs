@@ -144,7 +144,7 @@ pub enum ArchiveEvent {
         name: String,
         /// The file's length in bytes.
         len: u64,
-        /// Whether it is a regular file; anything else has no content.
+        /// Whether the entry is a regular file. Other entries have no content.
         regular: bool,
     },
     /// The next piece of the current file's content.
@@ -211,7 +211,8 @@ fn number_field(field: &[u8]) -> Option<u64> {
 }
 
 impl ArchiveReader {
-    /// Adds input; [`ArchiveReader::next_event`] is to be called until it has nothing more.
+    /// Adds input. The caller must then call [`ArchiveReader::next_event`] until that method
+    /// returns `None`.
     pub fn feed(&mut self, data: &[u8]) {
         self.input.extend_from_slice(data);
     }

@@ -1,7 +1,7 @@
-//! Checks the block files of a store as they lie on the disk, before any recovery.
+//! Checks the block files of a store on the disk, before any recovery.
 //!
-//! A store tells which live messages it has lost. This finds what it passes over: damaged tombstones
-//! and dead records, and blocks that are gone without a trace.
+//! A store reports only the live messages that it has lost. The audit finds other corruption:
+//! corrupt tombstones, corrupt dead records, and blocks that are missing without a trace.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -31,11 +31,11 @@ pub struct BlockAudit {
 pub struct AuditedBlock {
     /// The number in the file's name.
     pub number: u32,
-    /// The highest sequence that it has a message for, or 0.
+    /// The highest sequence of a message in the block, or 0.
     pub last: u64,
     /// The bytes that belong to no record with a valid checksum.
     pub damaged_bytes: u64,
-    /// Why its key file does not open. The block itself is then not read.
+    /// Why the block's key file cannot be decrypted. The block itself is then not read.
     pub key_error: Option<EncryptionError>,
 }
 
@@ -109,7 +109,7 @@ impl BlockAudit {
         Ok(Some(block))
     }
 
-    /// The sequences of missing blocks about which neither a tombstone nor the index file tells.
+    /// The sequences of missing blocks that neither a tombstone nor the index file accounts for.
     ///
     /// # Errors
     /// The index file cannot be read, or the key file of the store does not open.

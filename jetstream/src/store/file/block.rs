@@ -1,9 +1,9 @@
 //! A message block in memory: its accounting, and its bytes while they are loaded.
 //!
-//! The accounting ([`Block`]) is always there. The bytes ([`Loaded`]) are there for the block being
-//! written and for blocks read lately; everything a reader gets is a slice of them. Bytes are held
-//! as segments, none of which cuts a record; the newest records of the block being written stand in
-//! a tail that is not shared yet and becomes a segment when it is flushed.
+//! The accounting ([`Block`]) is always in memory. The bytes ([`Loaded`]) are in memory for the
+//! block being written and for blocks read recently; readers get slices of these bytes. Bytes are
+//! held as segments, none of which cuts a record; the newest records of the block being written
+//! stand in a tail that is not shared yet and becomes a segment when it is flushed.
 //!
 //! Invariants: a sequence is live in a block when it lies in `first..=last` and is not in
 //! `deleted`; `messages` counts them. An empty block has `first = last + 1`. Live sequences of
@@ -153,7 +153,7 @@ pub(super) struct Block {
     pub written: u64,
     /// Where the file's bytes that are not durable begin, if it has any.
     pub unsynced_from: Option<u64>,
-    /// Whether nothing can be appended any more, because the file is compressed or damaged.
+    /// Whether nothing can be appended any more, because the file is compressed or corrupt.
     pub sealed: bool,
     /// Whether the file is compressed, as far as the marks reach.
     pub packed: bool,

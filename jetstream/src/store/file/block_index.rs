@@ -234,9 +234,9 @@ pub(super) struct BlockIndex {
     block: u32,
     /// The length and the last checksum of the file that was indexed.
     pub file_end: (u64, Checksum),
-    /// The number of messages that the block had then.
+    /// The number of messages that the block had when the index was built.
     pub messages: u64,
-    /// The last sequence of the block then, and the length of its records.
+    /// The last sequence of the block and the length of its records when the index was built.
     pub last_seq: u64,
     pub raw_len: u64,
     first: u64,
@@ -315,7 +315,7 @@ impl BlockIndex {
 /// A subject in a page.
 pub(super) struct IndexEntry<'a> {
     pub subject: &'a [u8],
-    /// The number of its messages, removed ones included.
+    /// The number of the subject's messages, including removed messages.
     pub messages: u64,
     list: &'a [u8],
     extent: Option<Extent>,

@@ -13,7 +13,7 @@ use crate::types::MessageTtl;
 pub(super) struct Tombstone {
     pub seq: u64,
     pub timestamp: i64,
-    /// Number of the block it lies in.
+    /// The number of the block that contains the record.
     pub block: u32,
 }
 
@@ -21,15 +21,16 @@ pub(super) struct Tombstone {
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub tombstones: Vec<Tombstone>,
-    /// Messages with sequences that an earlier block has given out already. No store writes such.
+    /// Messages with sequences that an earlier block has already used. No store writes such
+    /// messages.
     pub repeated: Vec<Tombstone>,
     /// The highest sequence in any record.
     pub last: Mark,
     pub lost_bytes: u64,
-    /// Ranges of sequences that damaged regions may have held.
+    /// Ranges of sequences that corrupt regions may have held.
     pub lost_ranges: Vec<(u64, u64)>,
-    /// A block ended in damage: the last sequence before it, and the damaged bytes. The next valid
-    /// record shows which sequences they held.
+    /// A block ended in corruption: the last sequence before it, and the corrupt bytes. The next
+    /// valid record shows which sequences they held.
     pub open_damage: Option<(u64, u64)>,
 }
 
@@ -70,7 +71,8 @@ pub(super) struct BlockScan<'a> {
     /// Where `data` begins in the block.
     data_start: usize,
     pub block: Block,
-    /// For a summary. The block does not get them, because recovery may yet rewrite its file.
+    /// The marks for a summary. The block does not get the marks, because recovery may still
+    /// rewrite the block's file.
     pub marks: Marks,
     /// The subjects of the block's messages.
     pub subjects: Vec<&'a [u8]>,
@@ -85,10 +87,10 @@ pub(super) struct BlockScan<'a> {
     /// The highest sequence so far, including this block's records.
     previous: u64,
     damage_here: u64,
-    /// The first sequence a record has, which is the lowest.
+    /// The sequence of the first record, which is the lowest sequence in the file.
     pub first_in_file: Option<u64>,
-    /// What the block holds depends on those before it: its first record has no time of its own,
-    /// or a message has a lower sequence than one before it.
+    /// Whether the block depends on earlier blocks: the first record has no timestamp, or a message
+    /// has a lower sequence than an earlier message.
     pub depends: bool,
 }
 

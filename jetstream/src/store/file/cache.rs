@@ -1,7 +1,7 @@
 //! Which bytes of a store's blocks stay in memory, and for how long.
 //!
-//! The bytes themselves are in their [`Block`]. [`BlockCache`] decides when they go, and charges
-//! them to the server's [`MemoryBudget`].
+//! The bytes themselves are in their [`Block`]. [`BlockCache`] decides when to evict the bytes, and
+//! charges them to the server's [`MemoryBudget`].
 //!
 //! The page cache has every written byte, so a store keeps few blocks even if the budget has room.
 //! It keeps more only while readers come back for evicted blocks.
@@ -13,7 +13,7 @@
 //!   block and the one in use are loaded.
 //! * Bytes that are not written yet stay, and so does a file that is not synced yet.
 //! * Each load, new buffer and eviction updates the charges. Other code may unload a block or build
-//!   its index without a word; the next [`BlockCache::count`] sees that.
+//!   its index without notifying the cache; the next [`BlockCache::count`] detects the change.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Rewriting blocks without their dead records, as the `reclaimer` decides.
 //!
-//! A rewrite forgets why messages are gone, so all that it relies on is durable first: the messages
-//! that displaced its dead records, and the removal of the files that pinned its tombstones.
+//! A rewrite discards the evidence of why messages were removed. Two things must therefore be
+//! durable first: the messages that displaced the block's dead records, and the removal of the
+//! files that pinned the block's tombstones.
 
 use super::FileStore;
 use super::block::{Block, Loaded, Mark};

@@ -43,10 +43,10 @@ pub enum CompressionError {
     /// Fewer than eight bytes to decompress.
     #[error("compressed buffer is too short")]
     CompressedTooShort,
-    /// The stream's framing or content is damaged.
+    /// The stream's framing or content is corrupt.
     #[error("s2: corrupt input")]
     Corrupt,
-    /// The content is not as long as it was said to be.
+    /// The length of the content differs from the declared length.
     #[error("s2: unexpected length")]
     LengthMismatch,
 }
@@ -63,7 +63,7 @@ pub struct StreamEncoder {
 }
 
 impl StreamEncoder {
-    /// Adds content; what is ready is appended to `out`.
+    /// Adds content, and appends any complete output to `out`.
     pub fn write(&mut self, mut data: &[u8], out: &mut Vec<u8>) {
         while !data.is_empty() {
             let room = CHUNK - self.pending.len();
@@ -114,7 +114,8 @@ pub struct StreamDecoder {
 }
 
 impl StreamDecoder {
-    /// Adds input; [`StreamDecoder::next_chunk`] is to be called until it has nothing more.
+    /// Adds input. The caller must then call [`StreamDecoder::next_chunk`] until that method
+    /// returns `None`.
     pub fn feed(&mut self, data: &[u8]) {
         self.input.extend_from_slice(data);
     }
@@ -192,7 +193,7 @@ impl StreamDecoder {
         self.input.len()
     }
 
-    /// Whether all input has been used: an end here is an end between chunks.
+    /// Whether all input has been consumed, so the decoder is between two chunks.
     pub fn is_at_boundary(&self) -> bool {
         self.input.is_empty()
     }
@@ -242,19 +243,19 @@ pub fn compress_block(data: &[u8]) -> Result<Vec<u8>, CompressionError> {
     Ok(out)
 }
 
-/// What a damaged compressed block still yields.
+/// The content that can be recovered from a corrupt compressed block.
 #[derive(Debug)]
 pub struct Salvaged {
-    /// Content up to the damage.
+    /// Content up to the corruption.
     pub data: Vec<u8>,
-    /// What was wrong; `None` when the block is whole.
+    /// The decompression error, or `None` if the block is intact.
     pub damage: Option<CompressionError>,
-    /// The length the content should have by what the block says, 0 when that is not readable.
+    /// The content length that the block declares, or 0 if the length is unreadable.
     pub stated: u64,
 }
 
-/// Decompresses a block as far as possible, keeping the chunks before any damage. `max_len` guards
-/// against corrupt lengths.
+/// Decompresses a block as far as possible, keeping the chunks before any corruption. `max_len`
+/// guards against corrupt lengths.
 pub fn decompress_block(data: &[u8], max_len: usize) -> Salvaged {
     let mut rest = data.get(BLOCK_MAGIC.len() + 1..).unwrap_or_default();
     let stated = take_uvarint(&mut rest).unwrap_or(0);

@@ -24,7 +24,8 @@ const SEED_LEN: usize = 32;
 /// Key files shorter than this are refused whatever their cipher.
 const MIN_KEY_FILE_LEN: usize = 64;
 
-/// Fills a buffer with bytes nobody can guess. The store never draws randomness itself.
+/// Fills a buffer with cryptographically secure random bytes. The store never generates random
+/// bytes itself.
 pub type FillRandom<'a> = &'a mut dyn FnMut(&mut [u8]);
 
 /// The ciphers of `jetstream { cipher: ... }`.
@@ -38,7 +39,7 @@ pub enum Cipher {
 }
 
 impl Cipher {
-    /// The cipher this one is converted from, or to.
+    /// The other cipher, for a conversion between the two ciphers.
     pub fn other(self) -> Cipher {
         match self {
             Cipher::ChaCha => Cipher::Aes,
@@ -64,13 +65,13 @@ impl fmt::Display for Cipher {
     }
 }
 
-/// Why something sealed could not be opened.
+/// Why sealed data could not be decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncryptionError {
     /// A key file of an impossible length.
     #[error("encryption bad key size")]
     BadKeySize,
-    /// No key that is known opens it.
+    /// No known key decrypts the key file.
     #[error("unable to recover keys")]
     UnableToRecoverKeys,
     /// The data was changed, or sealed with another seed.
@@ -141,8 +142,9 @@ impl EncryptionConfig {
         (AssetKey { cipher: self.cipher, seed, nonce }, file)
     }
 
-    /// A key file for the seed of `old`, sealed as new ones are. With the same cipher the nonce
-    /// stays too, and with it a block's keystream: only the key file has to be replaced.
+    /// Creates a key file for the seed of `old`, sealed with the current key and cipher. If the
+    /// cipher is unchanged, the nonce and a block's keystream stay the same, so only the key file
+    /// has to be replaced.
     pub fn reseal(
         &self,
         context: &str,
@@ -162,14 +164,14 @@ impl EncryptionConfig {
         (AssetKey { cipher: self.cipher, seed: old.seed, nonce }, file)
     }
 
-    /// Whether the previous key opens a key file, and the current one does not.
+    /// Whether a key file can be decrypted with the previous key, but not with the current key.
     pub(crate) fn needs_previous_key(&self, context: &str, file: &[u8]) -> bool {
         let current = EncryptionConfig { previous: None, ..self.clone() };
         current.open_key_file(context, file).is_err() && self.open_key_file(context, file).is_ok()
     }
 
-    /// Opens a key file. The second value tells whether it must be replaced because it is of
-    /// another cipher or of the previous key.
+    /// Opens a key file. The second value is `true` if the file must be replaced because it uses
+    /// another cipher or the previous key.
     ///
     /// # Errors
     /// [`EncryptionError::BadKeySize`] and [`EncryptionError::UnableToRecoverKeys`].

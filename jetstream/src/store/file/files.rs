@@ -141,9 +141,9 @@ pub(super) struct BlockContent {
     /// The length of the file, which may be compressed.
     pub file_len: u64,
     pub compressed: bool,
-    /// Decompression stopped here; `data` is what came before.
+    /// The error that stopped decompression. `data` is the content before the error.
     pub damage: Option<CompressionError>,
-    /// Bytes of content that are missing because of it.
+    /// The number of content bytes that are missing because of the decompression error.
     pub missing: u64,
 }
 

@@ -1,10 +1,10 @@
-//! Storing and removing messages where the disk has little room left, or none.
+//! Storing and removing messages on a full or nearly full disk.
 //!
-//! A message is accepted only if the disk is sure to have room for it: when space is low, the file
-//! system is asked to reserve it. Removals need space too, for tombstones. If there is none,
-//! records are erased in place, and a purge unlinks files before its tombstone is durable. It does
-//! so oldest first, and never unlinks the only record of the last durable sequence, so a crash
-//! leaves merely a partial purge.
+//! A message is accepted only if disk space for the message is guaranteed: when space is low, the
+//! store asks the file system to reserve the space. Removals need space too, for tombstones. On a
+//! full disk, records are erased in place, and a purge unlinks files before its tombstone is
+//! durable. The purge unlinks the oldest files first, and never unlinks the only record of the last
+//! durable sequence, so a crash leaves merely a partial purge.
 
 use super::FileStore;
 use super::block::{Block, Mark};

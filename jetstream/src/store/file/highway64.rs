@@ -18,7 +18,7 @@ use highway::{HighwayHash, HighwayHasher, Key};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pieces<'a> {
     pub head: &'a [u8; 16],
-    /// What follows; the second piece is empty when it is in one.
+    /// The hashed bytes after the first 16. The second piece is empty if the bytes are contiguous.
     pub body: &'a [u8],
     pub rest: &'a [u8],
 }

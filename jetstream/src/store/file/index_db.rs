@@ -41,13 +41,13 @@ const MAX_LISTED_BYTES: u64 = MAX_RECORD_LEN as u64;
 /// Why an index file is not used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
-    /// Shorter than any index; its length in bytes.
+    /// The file is shorter than any valid index. The value is the file's length in bytes.
     #[error("Stream state too short ({0} bytes)")]
     TooShort(usize),
     /// The file's own checksum is wrong.
     #[error("Stream state checksum did not match")]
     Checksum,
-    /// The stream's key does not open it.
+    /// The stream's key does not decrypt the file.
     #[error("Stream state error reading encryption key: {0}")]
     Encryption(String),
     /// Not an index, or of an unknown version.
@@ -59,7 +59,7 @@ pub enum IndexError {
     /// An invalid subject.
     #[error("Stream state corrupt subject detected")]
     Subject,
-    /// A damaged delete set.
+    /// A corrupt delete set.
     #[error("Stream state error decoding avl dmap: {0}")]
     Deletes(String),
     /// A number is missing or overlong.
@@ -89,7 +89,7 @@ pub struct IndexedSubject<'a> {
     pub last_block: u32,
 }
 
-/// The subjects of an index file, in the form they have there: there may be millions.
+/// The subjects of an index file. The subjects stay encoded, because there may be millions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IndexedSubjects {
     count: u64,
@@ -161,7 +161,7 @@ impl IndexedBlock {
     }
 }
 
-/// What an index file says.
+/// The decoded content of an index file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IndexFile {
     /// Messages of the stream.
@@ -182,7 +182,7 @@ pub struct IndexFile {
     pub blocks: Vec<IndexedBlock>,
     /// The block that was being written.
     pub last_block: u32,
-    /// The checksum of that block's last record, zeros when it had none.
+    /// The checksum of the last record in `last_block`, or zeros if the block had no record.
     pub last_checksum: Checksum,
     /// The blocks alone tell which of their messages are removed.
     pub has_all_tombstones: bool,
@@ -226,10 +226,10 @@ impl IndexFile {
         out
     }
 
-    /// Reads the content of a file whose checksum was found right and taken off.
+    /// Decodes the content of a file whose checksum was already verified and removed.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The content is corrupt, or has an unknown version.
     pub fn decode(content: &[u8]) -> Result<IndexFile, IndexError> {
         IndexFile::decode_within(content, u64::MAX)
     }
@@ -273,10 +273,11 @@ impl IndexFile {
         Ok(index)
     }
 
-    /// Reads a file: its checksum, then, with the stream's key, what is sealed in it.
+    /// Verifies the checksum of a file, decrypts the file with the stream's key, and decodes the
+    /// content.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The file is corrupt, has an unknown version, or cannot be decrypted.
     pub fn open(
         file: &[u8],
         hash: &NamedHash,
@@ -300,7 +301,7 @@ impl IndexFile {
         }
     }
 
-    /// Whether the file agrees with itself.
+    /// Whether the file is internally consistent.
     ///
     /// # Errors
     /// [`IndexError::LastBlock`] and [`IndexError::Inconsistent`].

@@ -1,8 +1,8 @@
-//! What a store knows of its index files.
+//! The state of a store's index files.
 //!
-//! Invariant: it has the last checksum of the index file on the disk, and of each older one that a
-//! crash may bring back. A record with such a checksum must not be written again: recovery would
-//! take it for the end of the block that the index describes.
+//! Invariant: the state has the last checksum of the index file on the disk, and of each older
+//! index file that a crash may bring back. A record with such a checksum must not be written again:
+//! recovery would mistake the record for the end of the block that the index describes.
 
 use super::record::Checksum;
 

@@ -1,11 +1,12 @@
 //! Limits by count and size.
 //!
-//! Removals by limits leave no tombstone: opening the store enforces the limits again. That gives
-//! the same messages only while nothing has made room since, so whatever does writes the
-//! tombstones.
+//! Removals by limits leave no tombstone, because opening the store enforces the limits again. The
+//! limits remove the same messages only if nothing has made room in the meantime, so any operation
+//! that makes room writes the tombstones.
 //!
-//! Invariant: no message and no requested removal overtakes the removals that a failed read has put
-//! off. They would then hit other messages than on a replica that could read.
+//! Invariant: no new message and no requested removal overtakes the removals that a failed read has
+//! postponed. Otherwise the limits would remove different messages than on a replica whose read
+//! succeeded.
 
 use super::FileStore;
 use super::append::HeldBefore;

@@ -43,8 +43,8 @@ pub(super) struct NextKey {
 pub(super) struct Maintenance {
     /// A block became empty; the block list is to be tidied.
     pub emptied: bool,
-    /// Blocks with bytes that a rewrite must remove: damage, or erased messages that could not be
-    /// overwritten for lack of disk space.
+    /// Blocks with bytes that a rewrite must remove: corruption, or erased messages that could not
+    /// be overwritten for lack of disk space.
     pub erase: BTreeSet<u32>,
     /// Blocks to be compressed.
     pub compress: BTreeSet<u32>,
@@ -52,7 +52,7 @@ pub(super) struct Maintenance {
     pub displaced: BTreeSet<u32>,
     /// A purge left a directory behind.
     pub trash: bool,
-    /// The number the first block gets when there is none.
+    /// The number for the next block if the store has no blocks.
     pub next_block_index: u32,
     pub next_key: Option<NextKey>,
     pub summaries: Summaries,

@@ -38,11 +38,11 @@ const FIELDS: [&str; 6] = [
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Outline<'a> {
     pub timestamp: i64,
-    /// The length of its record.
+    /// The length of the message's record.
     pub len: u64,
     pub subject: &'a [u8],
-    /// From a table, it has only the [`FIELDS`], and names a source only in the last message that
-    /// the block's file has from it.
+    /// The message's header. A header from a table has only the [`FIELDS`], and names a source only
+    /// in the last message of the block's file from that source.
     pub header: &'a [u8],
 }
 

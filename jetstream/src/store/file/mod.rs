@@ -153,20 +153,22 @@ pub struct FileStoreOptions {
     pub random: Box<dyn RandomSource + Send>,
     /// The threads that scan the blocks if there is no valid index file.
     pub parallel_for: ParallelFor,
-    /// Closed blocks get summaries, which spare that scan, while the store has this many blocks.
+    /// Closed blocks get summaries while the store has at least this many blocks. Recovery need not
+    /// scan a block that has a summary.
     pub summaries_from: usize,
-    /// How many directories above `dir` may exist without being durable. The first sync makes them
-    /// so.
+    /// How many directories above `dir` may exist without being durable. The first sync makes these
+    /// directories durable.
     pub unsynced_parents: usize,
     /// The store is opened after a crash only if all of it was synced, so a block's key need not be
     /// durable first.
     pub is_temporary: bool,
     /// The store holds a RAFT log. It has no consumers, sources or repairs, and so none of their
-    /// files. Damage behind the last message of a block uses up one sequence, so that it shows as a
-    /// gap like all other damage, even after a crash in recovery. A torn write does not.
+    /// files. Corruption behind the last message of a block uses up one sequence, so that it shows
+    /// as a gap like all other corruption, even after a crash in recovery. A torn write does not.
     pub is_log: bool,
-    /// The caller knows that the messages up to this one are durable. If the store has one block
-    /// that ends there, opening it needs no sync, even without an index file.
+    /// The caller knows that the messages up to this sequence are durable. If the store has a
+    /// single block that ends at this sequence, opening the store needs no fsync, even without an
+    /// index file.
     pub synced_through: Option<StreamSequence>,
     /// The rule until [`Store::set_age_rule`](crate::store::Store::set_age_rule). With
     /// [`AgeRule::Remove`], opening removes the messages that are too old.

@@ -2,9 +2,9 @@
 //!
 //! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a
 //! whole block per record. Every block that was once appended to or loaded keeps the offsets of
-//! some records ([`Marks`]), and any other block takes them from its index. So only the span between
-//! two marks is read, or a larger window for sequential readers ([`super::readahead`]). A read that
-//! meets anything unexpected loads the block, which handles damage.
+//! some records ([`Marks`]), and any other block takes them from its index. So only the span
+//! between two marks is read, or a larger window for sequential readers ([`super::readahead`]). A
+//! read that meets anything unexpected loads the block, which handles corruption.
 
 use bytes::Bytes;
 

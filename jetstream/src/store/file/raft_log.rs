@@ -18,8 +18,9 @@ pub struct SuspendedLog {
 }
 
 impl FileStore {
-    /// Closes a log of one block without writing an index file: a start reads that block anyway.
-    /// Returns `None` for any other store, and for one with a current index file. It then stays open.
+    /// Closes a log of one block without writing an index file, because startup reads that block
+    /// anyway. Returns `None` and leaves the store open if the store is not such a log, or has a
+    /// current index file.
     ///
     /// # Errors
     /// An earlier index file cannot be removed, or the store cannot be synced.
@@ -79,9 +80,9 @@ impl FileStore {
         }
     }
 
-    /// Unlinks the blocks that a compaction has dropped, without the sync that otherwise comes
-    /// first. A power loss may bring any of them back, torn: the caller must have what replaces
-    /// them durably, and expect that.
+    /// Unlinks the blocks that a compaction has dropped, without the usual preceding fsync. After a
+    /// power loss, any of the blocks may reappear with torn writes. The caller must tolerate such
+    /// blocks, and must already have made their replacement durable.
     ///
     /// # Errors
     /// A file cannot be removed.
@@ -93,16 +94,16 @@ impl FileStore {
         self.unlink(dropped)
     }
 
-    /// Removes the files that a completed purge has set aside. A stream's timers do that, but a log
-    /// runs none.
+    /// Removes the files that a completed purge has set aside. A stream's timers remove such files,
+    /// but a log has no timers.
     pub fn unlink_purged(&mut self) {
         while self.maintenance.trash {
             self.empty_trash();
         }
     }
 
-    /// Closes the files and gives back the memory of everything that is durable. Both come back
-    /// with the next message.
+    /// Closes the files and frees the memory of all durable data. The next message reopens the
+    /// files and allocates the memory again.
     pub fn rest_until_used(&mut self) {
         self.cache.clear(&mut self.blocks);
     }

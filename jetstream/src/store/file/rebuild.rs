@@ -1,9 +1,9 @@
 //! Recovers a store from its blocks when there is no valid index file.
 //!
 //! Ordinary blocks do not depend on earlier ones, so they are read in parallel, which is most of
-//! the work. The results are then merged in order. Unusual blocks (damaged, needing a key change,
-//! or with repeated sequences) are read again during the merge. An ordinary block with a summary
-//! is not read at all.
+//! the work. The results are then merged in order. Unusual blocks (corrupt, needing a key change,
+//! or with repeated sequences) are read again during the merge. An ordinary block with a summary is
+//! not read at all.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,9 +1,10 @@
-//! The rules by which the space of removed messages comes back.
+//! The rules by which the space of removed messages is reclaimed.
 //!
 //! A removed message stays in its block's file as a *dead record* until that file is rewritten or
 //! unlinked. Until then it *pins* its tombstone, which may lie in a later block: without the
-//! tombstone, recovery would bring the message back. [`Reclaimer`] counts these pins. It tells which
-//! blocks may go, which are worth a rewrite, and when; `compaction` does the work.
+//! tombstone, recovery would bring the message back. [`Reclaimer`] counts these pins. The reclaimer
+//! decides which blocks may be unlinked, which are worth a rewrite, and when; `compaction` does the
+//! work.
 //!
 //! Invariants:
 //! * A pinned tombstone is counted, unless its block is *unread*. Counts may be too high.

@@ -14,10 +14,11 @@
 //!
 //! [`RawRecord`] is parsed but unverified; it becomes a [`Record`] when its checksum matches. The
 //! lengths are not covered by the checksum, but the total length and the header bit decide which
-//! bytes are, so that a wrong one shows as a wrong checksum. A wrong subject length (without a
+//! bytes are, so that a wrong value shows as a wrong checksum. A wrong subject length (without a
 //! header) or header length only moves a border between parts that are hashed together; the format
-//! cannot detect that. Nor can the content: clients may end a header anywhere, so the result is byte
-//! for byte the sound record of another message. Only a comparison of replicas shows it.
+//! cannot detect that. The content does not reveal the corruption either: clients may end a header
+//! anywhere, so the result is byte for byte the valid record of another message. Only a comparison
+//! of replicas shows the corruption.
 
 use std::fmt;
 use std::ops::{Deref, Range};
@@ -88,7 +89,7 @@ impl NamedHash {
     }
 }
 
-/// What a record is there for.
+/// The type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordKind {
     /// A message.
@@ -108,10 +109,10 @@ pub enum RecordError {
     /// Lengths that contradict each other.
     #[error("sanity check failed")]
     Sanity,
-    /// The record would end behind the data.
+    /// The record extends beyond the end of the data.
     #[error("message overrun")]
     Overrun,
-    /// Everything fits, but the bytes are not those that were written.
+    /// The lengths are valid, but the checksum does not match.
     #[error("invalid checksum")]
     Checksum,
 }
@@ -231,7 +232,7 @@ impl RawRecord {
     }
 }
 
-/// A record whose checksum was found right.
+/// A record with a verified checksum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     raw: RawRecord,
@@ -242,7 +243,7 @@ impl Record {
     /// Parses and verifies the record at the start of `data`.
     ///
     /// # Errors
-    /// Why the bytes are no record, or not the one that was written.
+    /// The bytes are not a valid record, or the checksum does not match.
     pub fn read(data: &[u8], hash: &NamedHash) -> Result<Record, RecordError> {
         RawRecord::parse(data)?.verify(data, hash)
     }
@@ -337,7 +338,7 @@ pub fn stored_len(subject: usize, header: usize, payload: usize) -> u64 {
     EMPTY_RECORD_LEN as u64 + subject as u64 + header + payload as u64
 }
 
-/// What is to be appended.
+/// A record to append.
 #[derive(Debug, Clone, Copy)]
 pub struct NewRecord<'a> {
     /// Sequence, without marking bits.
@@ -427,9 +428,9 @@ impl<'a> NewRecord<'a> {
     }
 }
 
-/// Overwrites a record of `len` bytes at the start of `data` with an erased one for `seq`: the
-/// length stays, everything else is `filler`, drawn by the caller at random.
-/// Returns whether `data` was long enough.
+/// Overwrites a record of `len` bytes at the start of `data` with an erased record for `seq`. The
+/// length stays, and the content becomes `filler`, which the caller generates at random. Returns
+/// whether `data` was long enough.
 pub fn erase_in_place(
     data: &mut [u8],
     len: usize,
@@ -473,9 +474,9 @@ fn overwrite(
     true
 }
 
-/// Searches `data` from `from` on for the next valid record, as after damage: any offset may be the
-/// start of one, and the checksum decides. `plausible` may reject sequences that cannot be there
-/// before their checksum is computed.
+/// Searches `data` from `from` on for the next valid record, as after corruption: any offset may be
+/// the start of one, and the checksum decides. `plausible` may reject sequences that cannot be
+/// there before their checksum is computed.
 pub fn find_next(
     data: &[u8],
     from: usize,

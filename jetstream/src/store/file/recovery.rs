@@ -1,8 +1,8 @@
-//! Opening a store: from its index file when that is up to date, otherwise from its blocks.
+//! Opening a store: from the index file if the index is current, otherwise from the blocks.
 //!
-//! Whatever mix of stale, truncated, damaged and missing files recovery finds, it keeps every
-//! record with a valid checksum and serves no other. It rewrites damaged blocks without the damage,
-//! so that the Go server, which truncates a block at its first bad record, keeps the rest too.
+//! Recovery keeps every record with a valid checksum and serves no other record, with any mix of
+//! stale, truncated, corrupt and missing files. Recovery rewrites a corrupt block without the
+//! corrupt records, because the Go server would truncate the block at the first corrupt record.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -63,7 +63,7 @@ impl FileStore {
     ///
     /// # Errors
     /// The directory is unusable, the configuration is invalid, or the keys do not decrypt the
-    /// store. Damage is not an error: the state and the effects report it.
+    /// store. Corruption is not an error: the state and the effects report it.
     pub fn open(
         options: FileStoreOptions,
         config: StreamConfig,

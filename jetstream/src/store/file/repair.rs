@@ -1,9 +1,9 @@
 //! Restoring lost messages in a replica's store.
 //!
-//! An unreplicated store reports a damaged message once, and readers continue after it. For a
+//! An unreplicated store reports a corrupt message once, and readers continue after it. For a
 //! replica, *lost is not deleted*: the store records lost sequences in `lost.db`, and neither
-//! readers nor the first sequence move past one until a peer sends the message or reports it as
-//! deleted.
+//! readers nor the first sequence move past a lost sequence until a peer sends the message or
+//! reports it as deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

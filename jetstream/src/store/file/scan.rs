@@ -1,7 +1,7 @@
-//! Scanning the bytes of a block that may be damaged.
+//! Scanning the bytes of a block that may be corrupt.
 //!
 //! Every record is verified by its checksum. After an invalid record, the scan searches byte by
-//! byte for the next valid one, so that only the damaged records are lost (the Go server truncates
+//! byte for the next valid one, so that only the corrupt records are lost (the Go server truncates
 //! the block there).
 
 use std::ops::Range;

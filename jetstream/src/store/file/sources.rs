@@ -1,10 +1,10 @@
 //! `sources.db`: the stream's position in each of its sources.
 //!
-//! The file is outside the message directory, so that it survives a purge. It is written with the
-//! index file, once all messages it covers are durable: with a position ahead of them, a lost
-//! message would never be sourced again. On open, messages stored after the file was written are
-//! rescanned, including removed ones: in a stream that retains nothing, they may be the only record
-//! of the position.
+//! The file is outside the message directory, so that it survives a purge. The file is written with
+//! the index file, once all messages that it covers are durable: with a position ahead of the
+//! durable messages, a lost message would never be sourced again. On open, messages stored after
+//! the file was written are rescanned, including removed messages: in a stream that retains
+//! nothing, they may be the only record of the position.
 //!
 //! Invariant: the file is durable before any change after which that rescan would not find a
 //! position: before a configuration names a new source, before a purge, a truncation or the

@@ -569,7 +569,8 @@ impl Store for FileStore {
 }
 
 impl FileStore {
-    /// The bytes that its effects have reported for nearly empty blocks, besides its messages.
+    /// The bytes that the store's effects have reported for nearly empty blocks, in addition to the
+    /// bytes of messages.
     pub(crate) fn surcharge_bytes(&self) -> u64 {
         self.surcharge.bytes()
     }

@@ -1,13 +1,14 @@
-//! When a block has a [`Summary`] beside it.
+//! The rules for writing and removing the [`Summary`] of a block.
 //!
-//! Invariant: a summary file that is whole tells what a scan of its block would find, damage aside.
-//! * It is written once its block is closed and durable. It needs no sync: a torn one fails its
-//!   checksum, and the block is scanned.
-//! * It is durably gone before its block changes ([`FileStore::discard_summaries`]). Only recovery
-//!   removes it afterwards: its repairs change a block's length or key, which voids the summary.
-//! * It is unlinked ahead of its block, so a summary without a block proves a loss.
-//! * Its name ends in `.fss`. The Go server and our version 0.1.0 know none of these rules, and
-//!   remove such files when they open a stream.
+//! Invariant: an intact summary file matches a scan of its block, unless the block is corrupt.
+//! * A summary is written once its block is closed and durable. No fsync is needed: a torn summary
+//!   fails its checksum, and the block is scanned.
+//! * A summary is durably removed before its block changes ([`FileStore::discard_summaries`]). Only
+//!   recovery removes a summary afterwards: its repairs change a block's length or key, which voids
+//!   the summary.
+//! * A summary is unlinked ahead of its block, so a summary without a block proves a loss.
+//! * The file name ends in `.fss`. The Go server and our version 0.1.0 know none of these rules,
+//!   and remove such files when they open a stream.
 
 use std::collections::BTreeSet;
 use std::io;

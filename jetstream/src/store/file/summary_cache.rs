@@ -1,12 +1,13 @@
 //! The summaries that a store keeps in memory while it is opened.
 //!
 //! Recovery passes over the messages several times: for tombstones, timers, sources and limits.
-//! Decoded tables are too large to stay in the block cache, so this keeps the compressed parts.
-//! No search uses this cache, and the block indexes cannot replace it: recovery needs the tables,
-//! also of blocks that have no summary file.
+//! Decoded tables are too large to stay in the block cache, so this cache keeps the compressed
+//! parts. No search uses this cache, and the block indexes cannot replace it: recovery needs the
+//! tables, also of blocks that have no summary file.
 //!
-//! Invariant: if a block has a summary file, its parts are copies of that, because recovery takes
-//! the file as evidence of losses. Only a block without one gets parts from its scan.
+//! Invariant: if a block has a summary file, the cached parts are copies of the file, because
+//! recovery takes the file as evidence of losses. Only a block without a summary file gets parts
+//! from its scan.
 
 use std::collections::BTreeMap;
 

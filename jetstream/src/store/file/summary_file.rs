@@ -1,5 +1,5 @@
-//! The file of a summary. Its parts are read separately, because most starts need only the head,
-//! and a search needs only a page of the index.
+//! The file of a summary. Its parts are read separately, because startup usually needs only the
+//! head, and a search needs only a page of the index.
 //!
 //! ```text
 //! u32 LE length of the head | u32 LE length of the table, 0 without one | head | table

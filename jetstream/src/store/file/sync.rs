@@ -1,8 +1,8 @@
 //! Making appended data durable, and then unlinking the files that are no longer needed.
 //!
-//! A sync has three phases, so that another thread can run the only blocking one while the store
+//! A sync has three phases, so that another thread can run the only blocking phase while the store
 //! keeps working. [`FileStore::start_sync`] flushes everything to the operating system and lists
-//! what to sync. The [`DiskJob`] syncs it, and then unlinks the blocks dropped before the start.
+//! what to sync. The [`DiskJob`] calls fsync, and then unlinks the blocks dropped before the start.
 //! [`FileStore::end_sync`] records the result. [`FileStore::sync_now`] does all three in one call.
 //!
 //! The data that a sync in progress covers is no longer marked as unsynced, although it is not

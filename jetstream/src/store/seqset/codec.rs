@@ -22,10 +22,10 @@ const NODE_LEN_V1: usize = 8 + WORDS_V1 * 8 + 2;
 /// Why bytes are not an encoded set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SequenceSetError {
-    /// Too short, not starting like one, or impossible.
+    /// The bytes are truncated, lack the magic byte, or are inconsistent.
     #[error("ss: bad encoding")]
     BadEncoding,
-    /// Of an unknown version.
+    /// The encoding has an unknown version.
     #[error("ss: bad version")]
     BadVersion,
 }

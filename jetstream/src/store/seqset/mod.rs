@@ -49,7 +49,7 @@ impl SequenceSet {
         self.chunks.len()
     }
 
-    /// Adds a sequence; false when it was there.
+    /// Adds a sequence. Returns `false` if the set already contained the sequence.
     pub fn insert(&mut self, sequence: u64) -> bool {
         let (key, offset) = split(sequence);
         let added = self.chunks.entry(key).or_default().insert(offset);
@@ -57,7 +57,8 @@ impl SequenceSet {
         added
     }
 
-    /// Adds all sequences of a range, in time that depends on the 2048s it spans.
+    /// Adds all sequences of a range. The time depends on how many chunks of 2048 sequences the
+    /// range spans.
     pub fn insert_range(&mut self, range: RangeInclusive<u64>) {
         if range.is_empty() {
             return;
@@ -72,7 +73,7 @@ impl SequenceSet {
         }
     }
 
-    /// Takes a sequence out; false when it was not there.
+    /// Removes a sequence. Returns `false` if the set did not contain the sequence.
     pub fn remove(&mut self, sequence: u64) -> bool {
         let (key, offset) = split(sequence);
         let Some(chunk) = self.chunks.get_mut(&key) else { return false };
@@ -86,7 +87,7 @@ impl SequenceSet {
         removed
     }
 
-    /// Takes out every sequence below `sequence`.
+    /// Removes every sequence below `sequence`.
     pub fn remove_below(&mut self, sequence: u64) {
         let (key, offset) = split(sequence);
         let kept = self.chunks.split_off(&key);
@@ -95,7 +96,7 @@ impl SequenceSet {
         self.remove_within(key, |chunk| chunk.retain(offset, (SPAN - 1) as u16));
     }
 
-    /// Takes out every sequence above `sequence`.
+    /// Removes every sequence above `sequence`.
     pub fn remove_above(&mut self, sequence: u64) {
         let (key, offset) = split(sequence);
         let dropped = self.chunks.split_off(&(key + 1));
@@ -119,7 +120,7 @@ impl SequenceSet {
         self.chunks.get(&key).is_some_and(|chunk| chunk.contains(offset))
     }
 
-    /// Takes everything out.
+    /// Removes all sequences.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
