@@ -35,6 +35,17 @@ const MAX_AWAITED_BYTES: usize = 32 * 1024 * 1024;
 /// table for too long.
 const MAX_SHOWN: usize = 1 << 16;
 
+/// Where the sender of a request is known to have the right to publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PublishRight {
+    /// No right is known.
+    Unknown,
+    /// The sender may publish to its reply subject, but perhaps not where a mapping leads.
+    ReplySubject,
+    /// The sender has no publish permissions that restrict it.
+    AnySubject,
+}
+
 /// The destination of one pending response.
 #[derive(Clone)]
 pub struct Response {
@@ -48,8 +59,8 @@ pub struct Response {
     pub export: Arc<ServiceExport>,
     /// The service receives full details of the requestor.
     pub share: bool,
-    /// The requester could have published to `reply` itself.
-    pub is_permitted: bool,
+    /// Where the requester could have published the response itself.
+    pub right: PublishRight,
     /// The latency measurement, if this request was sampled.
     pub tracked: Option<Arc<Tracked>>,
     /// The entry receives message traces, one from each server, instead of a response.
@@ -72,7 +83,7 @@ impl Response {
             reply: reply.into(),
             export: export.clone(),
             share: false,
-            is_permitted: false,
+            right: PublishRight::Unknown,
             tracked: None,
             of_traces: false,
             since: now,

@@ -6,6 +6,7 @@
 
 use super::acknowledgements::imports_service;
 use super::{Kind, Message, Origin};
+use crate::core::account::responses::PublishRight;
 use crate::core::account::{Account, ServiceImport};
 use crate::core::auth::read_permissions::{Refusal, check_imported};
 use ::sublist::subject::is_subset_match;
@@ -118,19 +119,24 @@ pub(crate) fn may_enter(account: &Account, origin: &Origin<'_>, message: &Messag
         .is_none_or(|receiver| is_admitted(receiver, account, origin, message))
 }
 
-/// Returns whether the sender of a request is known to have the right to publish to its reply subject.
-pub(super) fn may_publish_reply(origin: &Origin<'_>, reply: &[u8]) -> bool {
+/// Returns the right of a request's sender, which the response on `reply` inherits.
+pub(super) fn publish_right(origin: &Origin<'_>, reply: &[u8]) -> PublishRight {
     if is_inbox(reply) {
         // The right makes no difference there, and the check takes a lock.
-        return false;
+        return PublishRight::Unknown;
     }
     match origin.client {
         Some(client) if origin.kind == Kind::Client => {
-            client.permissions().is_none_or(|permissions| permissions.may_publish(reply))
+            match client.permissions().filter(|permissions| permissions.restrict_publish()) {
+                None => PublishRight::AnySubject,
+                Some(permissions) if permissions.may_publish(reply) => PublishRight::ReplySubject,
+                Some(_) => PublishRight::Unknown,
+            }
         }
         // The requester behind a link is unknown. But only a server can choose a reserved reply
         // subject, such as that of flow control.
-        _ => !Sender::Client.may_use_reply(reply),
+        _ if !Sender::Client.may_use_reply(reply) => PublishRight::ReplySubject,
+        _ => PublishRight::Unknown,
     }
 }
 

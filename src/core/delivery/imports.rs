@@ -5,11 +5,11 @@
 //! record the services that a message has passed, so that cyclic imports do not loop forever.
 
 use super::acknowledgements::{Acknowledged, acknowledged, destination, reaches_other_consumer};
-use super::admission::{check_dead_letters, may_enter, may_publish_reply};
+use super::admission::{check_dead_letters, may_enter, publish_right};
 use super::owned::confine_trace;
 use super::subjects::ACK_PREFIX;
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
-use crate::core::account::responses::{MAX_HOPS, Response, reply_subject};
+use crate::core::account::responses::{MAX_HOPS, PublishRight, Response, reply_subject};
 use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
 use crate::core::auth::read_permissions::Refusal;
 use crate::core::latency::{MissingReply, Tracked, sampling};
@@ -230,7 +230,7 @@ impl Fanout {
             let now = Instant::now();
             let mut response =
                 Response::new(&importer, exporter, message.reply, &import.export, now);
-            response.is_permitted = may_publish_reply(origin, message.reply);
+            response.right = publish_right(origin, message.reply);
             let reply = self.expect(response.to_request(import.share, tracked));
             if reply.is_none() {
                 return false;
@@ -464,7 +464,7 @@ impl Fanout {
         } else {
             let now = Instant::now();
             let mut expected = Response::new(responder, requestor, message.reply, export, now);
-            expected.is_permitted = may_publish_reply(origin, message.reply);
+            expected.right = publish_right(origin, message.reply);
             self.expect(expected)
         };
 
@@ -479,7 +479,11 @@ impl Fanout {
         // The requestor may be connected to any server, wherever the response came from.
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
         // The responder's permissions do not apply in this account, so the requester's do.
-        let cause = if response.is_permitted { Cause::Publish } else { Cause::Answer };
+        let cause = match response.right {
+            PublishRight::AnySubject => Cause::Publish,
+            PublishRight::ReplySubject if crossing.routed_by() == &reply[..] => Cause::Publish,
+            PublishRight::ReplySubject | PublishRight::Unknown => Cause::Answer,
+        };
         let origin = &Origin { redirected, cause, via: Via::Response, ..*origin };
         let any = self.cross(stager, requestor, hop, origin, &crossing, share);
 

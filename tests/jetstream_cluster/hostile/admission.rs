@@ -376,6 +376,38 @@ fn a_stream_records_the_replies_of_applications_and_the_answers_on_inboxes() {
     server.wait_for_log(0, r#"unstored_answer, account "A", subject "replies.reader-far""#);
 }
 
+/// A client's permissions apply after mappings, so the right to a reply subject says nothing about
+/// the subject to which the response is mapped.
+#[test]
+fn a_mapping_leads_no_response_past_the_permissions_of_the_requester() {
+    let accounts = r#"system_account: SYS, accounts {
+        SYS { users: [{ user: sys, password: p }] }
+        V { users: [{ user: v, password: p }], exports: [{ service: far }] }
+        A { jetstream: true, imports: [{ service: { account: V, subject: far } }]
+            mappings { "alias.>": "keys.>" }
+            users: [{ user: a, password: p }
+                { user: reader, password: p, permissions: { publish: { deny: "keys.>" } } }] }
+    }"#;
+    let server = single_leaf("S", Some(""), accounts, String::new());
+    let mut owner = server.client_as(0, "a");
+    owner.create_stream(json!({ "name": "S", "subjects": ["keys.*"] }));
+    let mut service = server.client_as(0, "v");
+    service.subscribe("far");
+
+    for requester in ["reader", "a"] {
+        let mut client = server.client_as(0, requester);
+        client.send("far", &format!("alias.{requester}"), &[], b"");
+        let request = service.next_message();
+        service.send(&request.reply, "", &[], b"reply");
+        service.flush();
+    }
+
+    server.wait_for_log(0, r#"unstored_answer, account "A", subject "keys.reader""#);
+    owner.wait_for_messages("S", 1);
+    let info = owner.api_ok("STREAM.INFO.S", json!({ "subjects_filter": ">" }));
+    assert_eq!(info["state"]["subjects"], json!({ "keys.a": 1 }));
+}
+
 #[test]
 fn a_stream_records_the_answers_on_inboxes_that_it_imports_with_a_prefix() {
     let accounts = r#"system_account: SYS, accounts {
