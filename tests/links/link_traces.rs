@@ -113,6 +113,22 @@ fn a_trace_goes_into_another_account_where_that_is_allowed() {
     );
 }
 
+/// The leafnode published its trace in the importer's account, on any subject that the exporter named.
+#[test]
+fn a_trace_ends_before_the_leafnode_of_an_account_that_imports_the_stream() {
+    run(&format!(
+        "{SHARING}
+        start A hub %accounts
+        start L remote=y@A
+        sub far L y.news.*
+        pub A/x news.a => far
+        trace A/x news.a => A <A >leaf:L
+        client x A/x
+        x> HPUB news.b 40 40|NATS/1.0~Nats-Trace-Dest: traces.no~~
+        event far _subject=y.news.b _header~'trace disabled'"
+    ));
+}
+
 #[test]
 fn a_trace_that_an_account_has_sampled_goes_on_at_the_next_server() {
     run(r#"let traced account=X{msg_trace: { dest: traces, sampling: 100 }}

@@ -152,8 +152,10 @@ impl Fanout {
                         message.with_reply(&way_back)
                     }
                 };
-                // A stream keeps the header for its deliveries.
-                confine_trace(importer, self.tracer.is_some(), &message, share, |message, share| {
+                // A stored header would start traces of the message's deliveries. A stream disables the
+                // header of a publish that is traced here, but a mirror or source does not.
+                let is_traced = self.tracer.is_some() && endpoint.stores();
+                confine_trace(importer, is_traced, &message, share, |message, share| {
                     let Some(owned) = with_stream_imports(shadow, message) else {
                         return self
                             .serve_internal(stager, endpoint, parent, origin, message, share);

@@ -276,15 +276,21 @@ impl Fanout {
         let importer = &shadow.importer;
         let message = target.concealed(importer, &origin, &message).unwrap_or(message);
 
-        let allow_trace = shadow.import.wanted.allow_trace;
-        let hidden = self.tracer.take_if(|_| !allow_trace);
+        // The trace ends here even with `allow_trace`: the leafnode would publish its part in the
+        // importer's account, on a subject that the exporter has chosen.
+        let tracer = self.tracer.take();
         let to = (target.link, target.queues.as_slice());
-        let sent = hidden.as_ref().is_some_and(|tracer| tracer.only)
-            || confine_trace(importer, allow_trace, &message, share, |message, share| {
+        let sent = tracer.as_ref().is_some_and(|tracer| tracer.only)
+            || confine_trace(importer, false, &message, share, |message, share| {
                 self.forward_to(stager, importer, &origin, message, to, share)
             });
-        if hidden.is_some() {
-            self.tracer = hidden;
+        self.tracer = tracer;
+
+        if sent
+            && shadow.import.wanted.allow_trace
+            && let Some(tracer) = &mut self.tracer
+        {
+            tracer.forwarded(target.link, importer, String::new(), "");
         }
         sent
     }
