@@ -25,6 +25,9 @@ use std::sync::Arc;
 /// With this many more entries than sources, those that no source needs are removed. Twice the
 /// number of former sources that a stream remembers.
 const MAX_SPARE_SOURCES: usize = 512;
+/// The same happens when the index names, which contain the sources' transforms, take more than this.
+/// That is more than the names of all present and former sources can take.
+const MAX_NAMES_BYTES: usize = 2 * 1024 * 1024;
 
 /// A stream's part of the epochs; see the module.
 #[derive(Debug, Default)]
@@ -155,9 +158,14 @@ impl Stream {
 
     /// Changes the record in force; of its sources, only the entry `source`.
     fn change_epochs(&mut self, source: Option<&str>, change: impl FnOnce(&mut EpochRecord)) {
-        if let Some(plan) = &mut self.epochs.plan {
+        if let Some(mut plan) = self.epochs.plan.take() {
             change(&mut plan.record);
-            plan.unproposed.get_or_insert_default().extend(source.map(str::to_owned));
+            let unproposed = plan.unproposed.get_or_insert_default();
+            unproposed.extend(source.map(str::to_owned));
+            if self.remove_spare_sources(&mut plan.record) {
+                unproposed.retain(|name| plan.record.sources.contains_key(name));
+            }
+            self.epochs.plan = Some(plan);
         } else {
             let mut record = EpochRecord::clone(&self.epochs.recorded);
             change(&mut record);
@@ -165,12 +173,20 @@ impl Stream {
         }
     }
 
-    fn set_epochs(&mut self, mut record: EpochRecord) {
-        if record.sources.len() > self.config.sources.len() + MAX_SPARE_SOURCES {
+    /// Removes the entries that no source needs if `record` is too large, and returns whether it was.
+    fn remove_spare_sources(&self, record: &mut EpochRecord) -> bool {
+        let is_too_large = record.sources.len() > self.config.sources.len() + MAX_SPARE_SOURCES
+            || record.sources.keys().map(String::len).sum::<usize>() > MAX_NAMES_BYTES;
+        if is_too_large {
             let positions = self.store.peek(|store| store.source_positions());
             let needed: BTreeSet<&[u8]> = positions.index_names().collect();
             record.sources.retain(|name, _| needed.contains(name.as_bytes()));
         }
+        is_too_large
+    }
+
+    fn set_epochs(&mut self, mut record: EpochRecord) {
+        self.remove_spare_sources(&mut record);
         if record != *self.epochs.recorded {
             self.epochs.recorded = Arc::new(record);
             let record = self.epochs.recorded.clone();

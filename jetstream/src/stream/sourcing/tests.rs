@@ -1141,6 +1141,22 @@ fn asking_again_in_epoch(config: StreamConfig) -> (Bench, Request) {
 }
 
 #[test]
+fn the_epochs_of_removed_sources_are_bounded_in_bytes() {
+    let mut bench = Bench::new(sourcing(vec![origin("O")]));
+    let epochs =
+        crate::store::epochs::SourceEpochs { predecessors_end: Some(1), ..Default::default() };
+    bench.stream.set_source_epochs("O > >", epochs.clone());
+
+    for number in 0..20 {
+        let name = format!("O {number} {}", "x".repeat(400_000));
+        bench.stream.set_source_epochs(&name, epochs.clone());
+        let sources = &bench.stream.export_epochs().sources;
+        assert!(sources.len() <= 6, "{} entries", sources.len());
+        assert!(sources.contains_key("O > >"));
+    }
+}
+
+#[test]
 fn a_copy_goes_back_only_if_its_origin_has_used_its_sequences_again() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         for (told, asks_for) in [
