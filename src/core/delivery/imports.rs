@@ -482,6 +482,8 @@ impl Fanout {
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
         // The responder's permissions do not apply in this account, so the requester's do.
         let cause = match response.right {
+            // A stream would store a delivery under its shown subject, which the responder chooses.
+            _ if message.shown.is_some() => Cause::Answer,
             PublishRight::AnySubject => Cause::Publish,
             PublishRight::ReplySubject if crossing.routed_by() == &reply[..] => Cause::Publish,
             PublishRight::ReplySubject | PublishRight::Unknown => Cause::Answer,

@@ -408,6 +408,34 @@ fn a_mapping_leads_no_response_past_the_permissions_of_the_requester() {
     assert_eq!(info["state"]["subjects"], json!({ "keys.a": 1 }));
 }
 
+/// The stream stored the delivery under the exporter's subject, which the requester is denied.
+#[test]
+fn a_stream_stores_no_delivery_to_an_imported_pull_request() {
+    let accounts = r#"system_account: SYS, accounts {
+        SYS { users: [{ user: sys, password: p }] }
+        V { jetstream: true, users: [{ user: v, password: p }]
+            exports: [{ service: "$JS.API.CONSUMER.MSG.NEXT.S.c", response_type: stream }] }
+        A { jetstream: true
+            imports: [{ service: { account: V, subject: "$JS.API.CONSUMER.MSG.NEXT.S.c" }, to: next }]
+            users: [{ user: a, password: p }
+                { user: reader, password: p, permissions: { publish: [next, keys.open] } }] }
+    }"#;
+    let server = single_leaf("S", Some(""), accounts, String::new());
+    let config = json!({ "name": "S", "subjects": ["keys.*"] });
+    let mut owner = server.client_as(0, "a");
+    owner.create_stream(config.clone());
+    let mut exporter = server.client_as(0, "v");
+    exporter.create_stream(config);
+    exporter.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+    exporter.publish("keys.secret", "forged");
+
+    let mut reader = server.client_as(0, "reader");
+    reader.send("next", "keys.open", &[], b"1");
+
+    server.wait_for_log(0, r#"unstored_answer, account "A", subject "keys.open""#);
+    assert_eq!(owner.api_ok("STREAM.INFO.S", Value::Null)["state"]["messages"], 0);
+}
+
 #[test]
 fn a_stream_records_the_answers_on_inboxes_that_it_imports_with_a_prefix() {
     let accounts = r#"system_account: SYS, accounts {
