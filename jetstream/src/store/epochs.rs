@@ -241,6 +241,11 @@ impl EpochRecord {
         EpochRecord { purged_ahead: Some(self.copied_through(before) + 1..=last), ..self.clone() }
     }
 
+    /// Whether any source has a [`Rewind`].
+    pub(crate) fn has_rewind(&self) -> bool {
+        self.sources.values().any(|source| source.rewind.is_some())
+    }
+
     /// This record after messages were stored whose epochs nobody has recorded.
     pub(crate) fn without_epochs(&self) -> EpochRecord {
         let mut record = EpochRecord { own: Epochs::default(), ..self.clone() };

@@ -168,6 +168,31 @@ fn a_source_that_has_gone_back_knows_that_after_a_crash() {
     }
 }
 
+/// No stored message shows the position from which the source goes back.
+#[test]
+fn a_source_that_has_gone_back_from_a_dropped_message_knows_that_after_a_crash() {
+    let mut server = TestServer::new();
+    let origin = json!({"name": "O", "subjects": ["O", "unwanted"]});
+    server.stream(origin.clone());
+    server.stream(json!({"name": "S", "retention": "interest", "sources": [{"name": "O"}]}));
+    server.consumer(
+        "S",
+        json!({"durable_name": "C", "filter_subject": "O", "ack_policy": "explicit"}),
+    );
+    publish(&mut server, 0..6);
+    server.seconds(3);
+    server.publish("unwanted", "dropped");
+    server.seconds(1);
+
+    server.api("STREAM.DELETE.O", "");
+    server.stream(origin);
+    server.seconds(10);
+    server.crash();
+    publish(&mut server, 6..12);
+    server.seconds(10);
+    assert_has(&mut server, "S", 0..12);
+}
+
 #[test]
 fn the_copies_of_a_mirror_notice_that_it_went_back_together_with_its_origin() {
     let mut server = with_copies(json!({}));

@@ -49,6 +49,10 @@ impl FileStore {
     }
 
     pub(super) fn change_epochs(&mut self, record: Arc<EpochRecord>) {
+        // A rewind begins and ends at a source's current position. After a crash, a rescan finds an
+        // older position if the source's last message was dropped for lack of interest.
+        self.sources_unsaved |=
+            record.has_rewind() || self.epochs.record.as_ref().is_some_and(|it| it.has_rewind());
         self.epochs.record = Some(record);
         self.epochs.is_changed = true;
     }
