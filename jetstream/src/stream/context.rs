@@ -189,6 +189,8 @@ pub struct StreamContext {
     pub api_reply_v2: bool,
     /// Files are encrypted, so each new block needs a key.
     pub is_encrypted: bool,
+    /// The server is part of a cluster, so the store may be a copy from another server.
+    pub is_clustered: bool,
     /// Seeds jitter and names.
     pub seed: u64,
 }
@@ -210,6 +212,7 @@ impl Default for StreamContext {
             guarantees: Guarantees::default(),
             api_reply_v2: false,
             is_encrypted: false,
+            is_clustered: false,
             seed: 0,
         }
     }

@@ -34,7 +34,8 @@ const MAX_NAMES_BYTES: usize = 2 * 1024 * 1024;
 pub(super) struct EpochState {
     /// The record of the store. A replica's record follows its log.
     recorded: Arc<EpochRecord>,
-    /// The store has no record, and no log has had a part in its messages.
+    /// The store of a single server has no record. In a cluster, that proves nothing: a Go server
+    /// copies a stream without the record.
     has_first_epoch: bool,
     /// The epoch that begins with the next message.
     due: Option<EpochId>,
@@ -50,8 +51,8 @@ struct Plan {
 }
 
 impl EpochState {
-    pub(super) fn new(stored: Option<Arc<EpochRecord>>) -> EpochState {
-        let has_first_epoch = stored.is_none();
+    pub(super) fn new(stored: Option<Arc<EpochRecord>>, is_clustered: bool) -> EpochState {
+        let has_first_epoch = stored.is_none() && !is_clustered;
         EpochState { recorded: stored.unwrap_or_default(), has_first_epoch, due: None, plan: None }
     }
 

@@ -204,7 +204,7 @@ impl Stream {
             atomic: AtomicBatches::default(),
             fast: FastBatches::default(),
             sourcing: Sourcing::default(),
-            epochs: EpochState::new(store.peek(|store| store.epochs())),
+            epochs: EpochState::new(store.peek(|store| store.epochs()), context.is_clustered),
             rollups: VecDeque::new(),
             failed_rollups: Vec::new(),
             removed_bytes: 0,

@@ -6,7 +6,9 @@
 use super::features::{back_up, restore};
 use super::script::{merged, numbers};
 use super::test_cluster::TestCluster;
+use jetstream::disk::Disk;
 use serde_json::{Value, json};
+use std::path::Path;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Event {
@@ -153,6 +155,25 @@ fn elections_and_restarts_repeat_nothing_and_stop_no_mirror() {
         for stream in ["T", "M"] {
             assert_eq!(cluster.content(stream), numbers(0..18), "{stream} of {origin}");
         }
+    }
+}
+
+/// A stream that has moved to a Go server has no record when our server takes that directory over.
+#[test]
+fn an_origin_without_its_record_repeats_nothing_and_stops_no_mirror() {
+    let mut cluster = with_copies(json!({ "num_replicas": 1 }));
+    cluster.fill(0..3);
+    cluster.seconds(3);
+
+    let host = cluster.hosts("S")[0];
+    cluster.take_down(host);
+    cluster.disk(host).remove_file(Path::new("/js/A/streams/S/epochs.db")).expect("a record");
+    cluster.start(host);
+    cluster.seconds(12);
+    cluster.fill(3..5);
+    cluster.seconds(30);
+    for stream in ["T", "M"] {
+        assert_eq!(cluster.content(stream), numbers(0..5), "{stream}");
     }
 }
 

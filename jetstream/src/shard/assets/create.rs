@@ -298,6 +298,7 @@ impl Shard {
             guarantees: settings.guarantees,
             api_reply_v2: settings.api_reply_v2,
             is_encrypted: settings.keys.is_some(),
+            is_clustered: settings.clustered.is_some(),
             seed: self.random.next(),
         };
 
