@@ -158,9 +158,12 @@ impl<'a> Judge<'a> {
             && consumer.configs.always(|rules| rules.reads_backlog)
             && present.is_some();
         // A restart can undo a purge whose sync has failed, after the consumer has moved on.
+        // A rollup is such a purge if the disk of the only replica fails to write the message.
+        let may_undo_rollup =
+            stream.fewest_replicas() == 1 && stream.lifetime.events.contains("read error");
         let may_be_purged = stream.removals.iter().any(|removal| {
             removal.outcome == Outcome::Unknown
-                && removal.rollup.is_none()
+                && (removal.rollup.is_none() || may_undo_rollup)
                 && message.sent <= removal.sent
                 && sequence.is_none_or(|sequence| removal.sequences.contains(&sequence))
                 && matches(&removal.filter, &message.subject)
