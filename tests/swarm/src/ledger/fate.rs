@@ -159,16 +159,21 @@ impl<'a> Judge<'a> {
             && present.is_some();
         // A restart can undo a purge whose sync has failed, after the consumer has moved on.
         // A rollup is such a purge if the disk of the only replica fails to write the message.
-        let may_undo_rollup =
+        let has_failed_disk =
             stream.fewest_replicas() == 1 && stream.lifetime.events.contains("read error");
         let may_be_purged = stream.removals.iter().any(|removal| {
             removal.outcome == Outcome::Unknown
-                && (removal.rollup.is_none() || may_undo_rollup)
+                && (removal.rollup.is_none() || has_failed_disk)
                 && message.sent <= removal.sent
                 && sequence.is_none_or(|sequence| removal.sequences.contains(&sequence))
                 && matches(&removal.filter, &message.subject)
         });
-        if may_be_purged {
+        // The same holds for the limits of an update whose sync has failed.
+        let stay = Stay { sequence, since: message.sent, until: self.now };
+        let may_be_evicted = has_failed_disk
+            && !stream.configs.unconfirmed.is_empty()
+            && self.expired(name, id, stay).max(self.evicted(name, stay)) != Removed::No;
+        if may_be_purged || may_be_evicted {
             Err("a request or limit may have come first")
         } else if !is_backlog && !is_older(consumer, message) {
             Err("the consumer may be later")
