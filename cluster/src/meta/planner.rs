@@ -94,6 +94,16 @@ impl StreamAssignment {
         })
     }
 
+    /// Whether the assignment shows that `group`, of this stream or of one of its consumers, has no
+    /// quorum without its `offline` peers. A changing group continues without a new peer that is
+    /// offline, so such a peer does not count. Only the group's members know if that has failed.
+    pub(crate) fn lacks_quorum(&self, group: &Group, offline: &[PeerId]) -> bool {
+        let online = group.peers.iter().filter(|peer| !offline.contains(peer));
+        let missing =
+            offline.iter().filter(|peer| group.desired.is_none() || !self.is_joining(**peer));
+        missing.count() >= online.count()
+    }
+
     /// The configuration that replicas run with. A new placement or retention takes effect when the
     /// peers fit it.
     pub fn running_config(&self) -> StreamConfig {

@@ -58,7 +58,7 @@ impl Availability {
             findings.push(Finding::new(kind, cause).of(names));
         };
         let unsupported = stream.offline_reason().map(|why| format!("It is offline: {why}."));
-        if let Some(cause) = unsupported.or_else(|| self.lack_of_quorum(group)) {
+        if let Some(cause) = unsupported.or_else(|| self.lack_of_quorum(stream, group)) {
             return add(Kind::StreamUnavailable, "", cause);
         }
 
@@ -67,7 +67,7 @@ impl Availability {
         if !offline.is_empty() {
             // A consumer's peers are a subset of its stream's peers.
             for consumer in stream.consumers.values() {
-                if let Some(cause) = self.lack_of_quorum(&consumer.group) {
+                if let Some(cause) = self.lack_of_quorum(stream, &consumer.group) {
                     add(Kind::ConsumerUnavailable, &consumer.name, cause);
                 }
             }
@@ -77,9 +77,9 @@ impl Availability {
         }
     }
 
-    fn lack_of_quorum(&self, group: &Group) -> Option<String> {
+    fn lack_of_quorum(&self, stream: &Stream, group: &Group) -> Option<String> {
         let offline = self.offline(&group.peers);
-        (2 * offline.len() >= group.peers.len()).then(|| {
+        stream.assignment.lacks_quorum(group, &offline).then(|| {
             format!("Too few of its servers run. Offline: {}.", self.nodes.names(&offline))
         })
     }

@@ -397,7 +397,7 @@ impl ClusterView<'_> {
         let member = id.and_then(|id| Some((id, self.groups.raft(id)?)));
         let leader = member.and_then(|(_, raft)| raft.leader());
         let unavailable =
-            leader.is_none() && (member.is_some() || offline.len() * 2 >= group.peers.len());
+            leader.is_none() && (member.is_some() || stream.lacks_quorum(group, &offline));
 
         let mut behind = member.map(|(id, raft)| self.peers_behind(id, raft)).unwrap_or_default();
         behind.retain(|peer| !offline.contains(peer));

@@ -57,6 +57,9 @@ fn a_single_replica_goes_on_when_its_new_peer_dies_during_the_copy() {
         cluster.seconds(25);
         cluster.fill(10..11);
         assert_eq!(cluster.consume("c", 3), numbers(4..7));
+        let findings = cluster.findings(source);
+        assert!(!findings.contains(&Kind::StreamUnavailable), "{findings:?}");
+        assert!(!findings.contains(&Kind::ConsumerUnavailable), "{findings:?}");
 
         match end {
             "cancel" => assert_has!(cancel_move(&mut cluster), { "error": null }),

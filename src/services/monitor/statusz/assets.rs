@@ -290,7 +290,14 @@ impl<T> Evidence<'_, T> {
             members().filter_map(|report| Some(report.group?.leader.as_str())).peekable();
         let is_leaderless =
             named.peek().is_some() && named.all(|it| it.is_empty() || is_offline(it));
-        let lacks_quorum = 2 * with_role(Role::Offline).count() >= peers.len();
+        // A peer that is assigned, but is no member of the leader's group, has no vote.
+        let has_vote = |name: &str| {
+            let group = leader.and_then(|leader| leader.group);
+            !group.is_some_and(|it| it.replicas.iter().any(|it| it.name == name && it.pending))
+        };
+        let voters = replicas.iter().filter(|it| has_vote(&it.name)).count();
+        let offline_voters = with_role(Role::Offline).filter(|it| has_vote(&it.name)).count();
+        let lacks_quorum = 2 * offline_voters >= voters;
         let state = if leader.is_some() && lacks_quorum {
             // The leader takes several seconds to notice and step down, and commits nothing
             // meanwhile.
@@ -569,6 +576,22 @@ mod tests {
             Evidence { assigned, is_new: false, settings: None, reports: reports.collect() };
         let verdict = evidence.verdict(&|name| offline.contains(name));
         (verdict.state, verdict.leader.map(|leader| leader.server.to_owned()))
+    }
+
+    #[test]
+    fn an_offline_peer_counts_against_the_quorum_only_as_a_member() {
+        for (pending, expected) in [(true, Condition::Degraded), (false, Condition::Unavailable)] {
+            let group = Group {
+                raft_group: "G".to_owned(),
+                leader: "a".to_owned(),
+                replicas: vec![Replica { name: "b".to_owned(), pending, ..Replica::default() }],
+                ..Group::default()
+            };
+            let report =
+                AssetReport { server: "a", at: Clock::default(), group: Some(&group), info: &() };
+            let evidence = Evidence { reports: vec![report], ..Evidence::default() };
+            assert_eq!(evidence.verdict(&|name| name == "b").state, expected);
+        }
     }
 
     #[test]
