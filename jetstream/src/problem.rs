@@ -150,7 +150,7 @@ kinds! {
         "Read its /healthz?details=true. Restart no other server meanwhile.";
     /// A replica of a stream is behind, stopped or not placed.
     StreamDegraded = "stream_degraded", Warning, Operator, 4, "Stream lacks a replica",
-        "Start or add a server. Restart no other server meanwhile.";
+        "Wait for the catch-up, or start or add a server. Restart no other server meanwhile.";
     /// A configured route, gateway or leafnode remote is not connected.
     LinkDown = "link_down", Warning, Operator, 4, "Link is down",
         "Start the other side, or mend what the server's log names.";

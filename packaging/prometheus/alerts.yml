@@ -265,7 +265,7 @@ groups:
         labels: { severity: warning, owner: operator }
         annotations:
           summary: "Stream lacks a replica: {{ $labels.account }} > {{ $labels.stream_name }}"
-          description: "Start or add a server. Restart no other server meanwhile."
+          description: "Wait for the catch-up, or start or add a server. Restart no other server meanwhile."
           runbook: docs/runbook.md#stream_degraded
 
       - alert: NatsLinkDown
