@@ -16,6 +16,14 @@ pub(super) struct Archive {
     chunks: Vec<Vec<u8>>,
 }
 
+/// Checks the reply subjects of a backup's chunks: the subject of a full chunk ends in the chunk's
+/// number, and the last, partial chunk has no subject.
+fn has_all_chunks(replies: &[String]) -> bool {
+    let Some((last, full)) = replies.split_last() else { return false };
+    last.is_empty()
+        && full.iter().zip(1..).all(|(reply, number)| reply.ends_with(&format!(".{number}")))
+}
+
 /// Replaces fields of a configuration. The value `null` removes a field.
 fn merged(mut config: Value, changes: &Value) -> Value {
     let fields = config.as_object_mut().expect("a configuration");
@@ -123,6 +131,7 @@ impl Runner<'_> {
 
         let (mut chunks, mut deadline) = (Vec::new(), self.now() + REQUEST_TIMEOUT);
         let mut end = None;
+        let mut replies = Vec::new();
         while outcome == Outcome::Confirmed && end.is_none() && self.now() < deadline {
             let Some(messages) = self.deployment.receive(inbox) else { break };
             for message in messages {
@@ -139,13 +148,16 @@ impl Runner<'_> {
                     end = Some(message.status().unwrap_or(204));
                 } else {
                     chunks.push(message.payload);
+                    replies.push(message.reply);
                 }
             }
             self.tick(REQUEST_TIMEOUT)?;
         }
         self.deployment.unsubscribe(inbox);
 
-        if end == Some(204) {
+        // Chunks are core messages, so a fault can drop a chunk and still deliver the end.
+        let has_lost_chunk = !self.ledger.is_calm(sent) && !has_all_chunks(&replies);
+        if end == Some(204) && !has_lost_chunk {
             self.ledger.backed_up(
                 stream,
                 settings["no_consumers"] != true,
