@@ -128,6 +128,8 @@ pub enum Access<'a> {
     Metadata(StreamSequence),
     /// Removing this message.
     Remove(StreamSequence),
+    /// Removing this expired message: [`Store::prepare_removal`], and then [`Access::Remove`].
+    Expire(StreamSequence),
     /// Making the messages up to this sequence durable.
     Sync(StreamSequence),
     /// Storing a message, which may displace others.
@@ -149,6 +151,7 @@ impl Access<'_> {
             Access::Read(sequence) => Access::Read(sequence),
             Access::Metadata(sequence) => Access::Metadata(sequence),
             Access::Remove(sequence) => Access::Remove(sequence),
+            Access::Expire(sequence) => Access::Expire(sequence),
             Access::Sync(sequence) => Access::Sync(sequence),
             Access::Publish { subject, bytes, last_of } => {
                 Access::Publish { subject: own(subject), bytes, last_of: last_of.map(own) }

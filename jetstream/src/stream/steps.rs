@@ -233,7 +233,7 @@ impl Stream {
         {
             if self.replica.is_some() {
                 self.propose_removal(sequence);
-            } else if self.must_load(Some(Access::Remove(sequence))) {
+            } else if self.must_load(Some(Access::Expire(sequence))) {
                 self.expired.push_front(sequence);
                 left = 0;
                 break;

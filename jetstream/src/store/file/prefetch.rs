@@ -19,6 +19,14 @@ impl FileStore {
                 self.prepare_key(NewRecord::tombstone(seq.get(), 0).encoded_len())?;
                 self.load_for_request(seq.get())
             }
+            Access::Expire(seq) => {
+                if self.has_displaced() {
+                    self.meter.spend_slowly(0)?;
+                    self.removable()?;
+                    self.bury_displaced()?;
+                }
+                self.load_for(&Access::Remove(*seq))
+            }
             Access::Sync(seq) if seq.get() <= self.syncs.durable() => Ok(()),
             Access::Sync(_) => {
                 self.meter.spend_slowly(0)?;
