@@ -239,6 +239,14 @@ impl Schedules {
         }
     }
 
+    /// The sequence of the schedule that a message with this header makes the stream purge.
+    pub(crate) fn purged_by(&self, header: &[u8]) -> Option<u64> {
+        if headers::value(header, headers::SCHEDULE_NEXT)? != NEXT_PURGE.as_bytes() {
+            return None;
+        }
+        self.get(headers::value(header, headers::SCHEDULER)?).map(|(sequence, _)| sequence)
+    }
+
     /// A message that a schedule published tells when that schedule is due again, if ever.
     fn on_fired(&mut self, header: &[u8]) {
         let Some(next) = headers::value(header, headers::SCHEDULE_NEXT) else { return };

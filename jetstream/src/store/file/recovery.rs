@@ -598,7 +598,7 @@ impl FileStore {
         {
             self.start_block_without_file(error)?;
         }
-        self.recover_timers(now)?;
+        let ended_schedules = self.recover_timers(now)?;
         if !self.is_log {
             self.recover_sources()?;
             self.recover_epochs()?;
@@ -618,6 +618,7 @@ impl FileStore {
         self.enforce_per_subject_at_open()?;
         self.enforce_stream_limits()?;
         self.expire_at_open(now)?;
+        self.remove_ended_schedules(&ended_schedules);
         self.maintenance.emptied = true;
         self.tidy()?;
 
@@ -669,7 +670,8 @@ impl FileStore {
         }
     }
 
-    fn recover_timers(&mut self, now: Timestamp) -> StoreResult<()> {
+    /// Returns the sequences of the schedules that have ended, but are still stored.
+    fn recover_timers(&mut self, now: Timestamp) -> StoreResult<Vec<u64>> {
         let next = self.totals.last.seq + 1;
         if self.config.allow_msg_ttl {
             let (wheel, high) = self.read_timers(&self.paths.ttl_db(), "TTL", TimeWheel::decode)?;
@@ -686,9 +688,9 @@ impl FileStore {
                 self.read_timers(&path, "message scheduling", Schedules::decode)?;
             // Beside a current index, the file is lost and not just unwritten. So firings may be gone.
             let since = (high == 0 && self.index.is_on_disk()).then_some(now);
-            self.replay_schedules(schedules, high, since, now)?;
+            return self.replay_schedules(schedules, high, since, now);
         }
-        Ok(())
+        Ok(Vec::new())
     }
 
     /// The timers saved at `path`, and the first sequence that they do not cover. A file that is

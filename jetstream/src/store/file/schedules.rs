@@ -44,13 +44,14 @@ impl FileStore {
 
     /// Takes up `schedules`, which cover the sequences below `from`, and replays the later messages.
     /// The schedules among those count from their own times, or leave out the times before `since`.
+    /// Returns the sequences of the schedules that have ended, but are still stored.
     pub(super) fn replay_schedules(
         &mut self,
         mut schedules: Schedules,
         from: u64,
         since: Option<Timestamp>,
         now: Timestamp,
-    ) -> StoreResult<()> {
+    ) -> StoreResult<Vec<u64>> {
         schedules.retain(|seq| self.position_of(seq).is_some());
         let from = from.max(self.totals.first.seq);
         let replayed = self.replay_into(&mut schedules, from, since);
@@ -64,7 +65,8 @@ impl FileStore {
         schedules: &mut Schedules,
         from: u64,
         since: Option<Timestamp>,
-    ) -> StoreResult<()> {
+    ) -> StoreResult<Vec<u64>> {
+        let mut ended = Vec::new();
         for position in 0..self.blocks.len() {
             let Some(block) = self.blocks.get(position) else { break };
             if block.last.seq < from || (schedules.is_empty() && block.schedules == 0) {
@@ -73,13 +75,26 @@ impl FileStore {
 
             self.visit_outlines(position, from, |seq, is_live, outline| {
                 let time = Timestamp::from_nanos(outline.timestamp);
+                ended.extend(schedules.purged_by(outline.header));
                 schedules.replay(seq, outline.subject, outline.header, time, since.unwrap_or(time));
                 if !is_live {
                     schedules.remove(seq);
                 }
             })?;
         }
-        Ok(())
+        Ok(ended)
+    }
+
+    /// Removes the schedules whose purges a crash has prevented. The stream cannot find such a
+    /// schedule if a limit has displaced the firing. A replica's log repeats the purges.
+    pub(super) fn remove_ended_schedules(&mut self, ended: &[u64]) {
+        let purges = self.config.allow_rollup_hdrs && !self.config.deny_purge;
+        if purges
+            && self.config.num_replicas <= 1
+            && let Err(error) = ended.iter().try_for_each(|seq| self.remove_message(*seq).map(drop))
+        {
+            self.warn(format!("Cannot remove a schedule that has fired: {error}"));
+        }
     }
 
     /// Visits each message in a block's file from `from` on, with its sequence and whether it is live.
