@@ -252,6 +252,8 @@ pub(crate) struct Ledger {
     allows_stale_reads: bool,
     /// For each schedule, the messages that may have cancelled the schedule.
     cancellations: BTreeMap<MessageId, Vec<MessageId>>,
+    /// The messages that a cluster has acknowledged during a fault, or soon after.
+    acknowledged_in_fault: BTreeSet<MessageId>,
     /// Until this time, a server may still act on an assignment that was replaced.
     lags_until: Time,
 }
@@ -663,6 +665,11 @@ impl Ledger {
         if self.streams[&name].is_doubted(NEXT_CHECK) {
             return Ok(());
         }
+        // A leader that has not heard of its successor gets the message too, and checks the message
+        // against an old state. The client has taken the first reply.
+        if self.acknowledged_in_fault.contains(&id) {
+            return Ok(());
+        }
         for id in self.batch_of(id) {
             let stream = self.stream(&name);
             let before = stream.entries.insert(id, Entry::Refused);
@@ -697,6 +704,9 @@ impl Ledger {
     /// Records the acknowledgement of a publish.
     pub(crate) fn acknowledged(&mut self, id: MessageId, sequence: u64, now: Time) -> Checked {
         let name = self.messages[id].stream().to_owned();
+        if !self.is_standalone && now < self.lags_until {
+            self.acknowledged_in_fault.insert(id);
+        }
         self.stored(&name, id, sequence, now)
     }
 
