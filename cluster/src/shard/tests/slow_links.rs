@@ -134,13 +134,15 @@ fn leaders_are_balanced_only_after_the_catch_ups() {
     (0..CONSUMERS).for_each(|number| cluster.hand_over(&name(number), 0));
     cluster.hand_over("T", 0);
     cluster.take_down(2);
-    publish(&mut cluster, "T", 2_000, MESSAGE_BYTES);
+    publish(&mut cluster, "T", 500, MESSAGE_BYTES);
     cluster.seconds(2);
 
     // The catch-up takes 13 s.
-    cluster.transit().bandwidth.insert(2, SLOW);
+    cluster.transit().bandwidth.insert(2, SLOW / 4);
     cluster.start(2);
-    cluster.seconds(12);
+    // A simulated server keeps its id, so its peers do not notice the restart.
+    cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(cx.time));
+    cluster.seconds(10);
     assert_eq!(led_by(&cluster, 2, CONSUMERS), 0);
     cluster.wait_until("the balancing", |cluster| led_by(cluster, 2, CONSUMERS) > 0);
 }
