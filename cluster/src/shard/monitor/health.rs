@@ -227,14 +227,14 @@ impl Check<'_> {
             return Some(format!("stream write error: {error}"));
         }
 
-        if !assignment.group.is_replicated() {
-            return None;
-        }
+        // A stream that was scaled down remains a replica until it has replayed its last log.
         let found = assets
             .replicas()
             .group_id(local)
             .and_then(|id| Some((id, assets.replicas().stream(id)?)));
-        let Some((id, replica)) = found else { return Some("group node missing".to_owned()) };
+        let Some((id, replica)) = found else {
+            return assignment.group.is_replicated().then(|| "group node missing".to_owned());
+        };
 
         if let Some(error) = replica.failure() {
             return Some(self.write_error(id, "stream", error));
