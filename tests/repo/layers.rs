@@ -89,6 +89,30 @@ fn a_reference_against_the_direction_is_noticed() {
     assert_eq!(found, ["let a = crate::services::start();", "use crate::{server::Server};"]);
 }
 
+/// The folders of `cluster/src/shard`, from the bottom up.
+const SHARD_LAYERS: [&str; 7] =
+    ["groups", "requests", "replica", "assets", "meta", "monitor", "api"];
+
+#[test]
+fn the_folders_of_a_clustered_shard_depend_on_each_other_in_one_direction() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/src/shard");
+    let mut wrong = Vec::new();
+    for (layer, name) in SHARD_LAYERS.iter().enumerate() {
+        for (path, text) in files(&root.join(name)) {
+            let product = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+            for line in product.filter(|line| !line.trim_start().starts_with("//")) {
+                let paths = ["crate::shard::", "super::"].map(|start| line.split(start).skip(1));
+                let points_up = paths.into_iter().flatten().any(|rest| {
+                    let mut items = rest.split(['{', ',']).map(|item| identifier(item.trim()));
+                    items.any(|item| SHARD_LAYERS[layer + 1..].contains(&item))
+                });
+                wrong.extend(points_up.then(|| format!("{}: {line}", path.display())));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+}
+
 /// Otherwise links would not learn of the subscription (docs/internals/connections.md).
 #[test]
 fn only_the_account_changes_its_subscriptions() {

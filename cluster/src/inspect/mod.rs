@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 /// The name of the meta group's log.
-pub const META_LOG: &str = "_meta_";
+pub const META_LOG: &str = crate::meta::NAME;
 
 /// The [`Finding::asset`] of the journal.
 pub const JOURNAL: &str = "journal";

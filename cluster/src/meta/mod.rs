@@ -25,6 +25,9 @@ mod tests;
 
 pub use assignments::{Assignments, Change};
 
+/// The name of the meta group.
+pub(crate) const NAME: &str = "_meta_";
+
 /// Data from another server cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]

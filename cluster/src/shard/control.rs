@@ -3,12 +3,13 @@
 //!
 //! Invariant: however often the shard ticks, the periodic work runs at most once per [`TICK`].
 
-use super::api::{consumer, interest_barrier, passed_requests};
+use super::api::consumer;
 use super::assets::{consumer_barrier, migration, watchers};
 use super::meta::results::Report;
 use super::meta::{directories, evacuation_room, legacy_leaders, merge, move_queue, status};
 use super::monitor::usage;
 use super::replica::stream_drains;
+use super::requests::{interest_barrier, passed_requests};
 use super::{ClusterContext, ClusterState};
 use crate::meta::Malformed;
 use crate::meta::consumer_request::ConsumerRequest;

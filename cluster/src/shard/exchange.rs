@@ -13,12 +13,12 @@
 //! Invariant: a stream shard receives a state of the meta group before it receives the assignment
 //! changes that were applied in that state.
 
-use super::api::request::Request;
 use super::assets::changes::Origin;
 use super::groups::Groups;
-use super::meta::state::Meta;
-use super::meta::state::MetaProgress;
+use super::meta_state::Meta;
+use super::meta_state::MetaProgress;
 use super::peer_windows::SharedWindows;
+use super::requests::request::Request;
 use super::write_budget::WriteBudget;
 use super::{ClusterContext, ClusterState, ServerShard, Settings};
 use crate::meta::Change;

@@ -8,13 +8,14 @@
 //! [`ClusterState`] owns the following parts, and decides when each part runs:
 //!
 //! - [`api`]: the [`Router`] picks the server and the shard that serve a request;
+//! - [`monitor`]: health and reports;
 //! - [`meta`]: the meta group, the other servers, and the meta leader's [`Reconciler`];
 //! - [`assets`]: [`Hosting`] carries out assignments on the [`Assets`] of a shard;
 //! - [`replica`]: the replicas of the assets propose, apply, compact, catch up and repair;
-//! - [`monitor`]: health, reports and advisories.
+//! - [`requests`]: requests and replies on their way between servers.
 //!
-//! The parts share the services in [`context`], which include the RAFT [`groups`] and the
-//! [`exchange`] of commands with the other shards.
+//! A part uses only the parts after it in this list. All parts share the services in [`context`],
+//! which include the RAFT [`groups`] and the [`exchange`] of commands with the other shards.
 //!
 //! Servers communicate only by NATS messages. This module has no threads or sockets, so a whole
 //! cluster can run in a single test.
@@ -24,14 +25,17 @@
 
 mod api;
 pub(crate) mod assets;
+mod cluster_log;
 mod context;
 mod control;
 mod exchange;
 mod groups;
 mod meta;
+mod meta_state;
 mod monitor;
 mod peer_windows;
 mod replica;
+mod requests;
 mod settings;
 mod successors;
 #[cfg(any(test, feature = "sim"))]
@@ -48,10 +52,12 @@ use api::router::{Handlers, Router};
 use assets::Assets;
 use assets::assignments::Hosting;
 use assets::held_requests::HeldRequests;
+use assets::info::ClusterView;
 use assets::leadership::{Leadership, awaits_successor};
 use assets::orphan_sweeper::OrphanSweeper;
 pub(crate) use assets::orphans::{CONFLICTS_DIR, ESCAPED_SLASH, ORPHANS_DIR};
 use assets::watchers::LeavingWatchers;
+use cluster_log::ClusterLog;
 use context::{ClusterContext, Services};
 use control::Timers;
 pub use exchange::{ShardCommand, Shared};
@@ -76,8 +82,6 @@ pub use meta::snapshots::MetaCompaction;
 use meta::snapshots::MetaSnapshots;
 pub use monitor::findings::Availability;
 pub use monitor::health::HealthCheck;
-use monitor::info::ClusterView;
-use monitor::log::ClusterLog;
 pub use monitor::reports::{DegradedStream, GroupReport, MetaReport, PeerReport};
 use monitor::usage::Usage;
 pub use replica::compaction::Compaction;

@@ -4,7 +4,6 @@
 
 use super::balance::{self, BalanceApi};
 use super::delayed_replies::{DelayedReplies, Until};
-use super::request::{PendingRequest, Request};
 use super::stream::StreamApi;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::{PacedMove, peer_of};
@@ -14,9 +13,10 @@ use crate::raft::RaftError;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::Assets;
+use crate::shard::assets::advisories;
 use crate::shard::meta::move_queue;
 use crate::shard::meta::reconcile::{Reconciler, supported_streams};
-use crate::shard::monitor::advisories;
+use crate::shard::requests::request::{PendingRequest, Request};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::{MoveRequest, PeerRequest, RescueRequest};
 use jetstream::api::responses::{EmptyBody, Initiated, Success};

@@ -8,7 +8,6 @@
 
 use super::admin::response_type;
 use super::lists::Lists;
-use super::request::{PendingRequest, Request};
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::balance::{self, Sizes};
 use crate::meta::group::PacedMove;
@@ -19,6 +18,7 @@ use crate::shard::control::asset;
 use crate::shard::meta::evacuation_room::size_in;
 use crate::shard::meta::move_queue;
 use crate::shard::meta::reconcile::{Reconciler, supported_streams};
+use crate::shard::requests::request::{PendingRequest, Request};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::EmptyBody;
 use jetstream::shard::Level;

@@ -3,7 +3,6 @@
 //! Invariant: a request is checked against the planned assignments, and a rejected request proposes
 //! nothing.
 
-use super::request::Request;
 use super::stream::find_peer;
 use crate::meta::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
 use crate::meta::consumer_request::ConsumerRequest;
@@ -13,6 +12,7 @@ use crate::meta::planner::{Departure, consumer_replicas};
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::meta::reconcile::propose_consumer_change;
+use crate::shard::requests::request::Request;
 use jetstream::api::command::check_identity;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::level;

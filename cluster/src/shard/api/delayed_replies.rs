@@ -3,11 +3,11 @@
 //! Invariant: a step-down is confirmed within [`MAX_ELECTION`]. A consumer's pause is confirmed
 //! only if the pause is committed, and then within [`MAX_ELECTION`].
 
-use super::request::{PendingRequest, Request};
 use crate::meta::convergence::Asset;
 use crate::raft::types::Position;
 use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
+use crate::shard::requests::request::{PendingRequest, Request};
 use jetstream::api::responses::Response;
 use jetstream::shard::GroupId;
 use jetstream::util::time::DateTime;

@@ -5,16 +5,16 @@
 //!
 //! Invariant: each list request is answered exactly once, at the latest after the timeout.
 
-use super::inbox::{Inbox, RequestId};
 use super::remote_consumers;
-use super::request::{PendingRequest, Request};
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::raft::types::Index;
 use crate::shard::ClusterContext;
 use crate::shard::assets::Assets;
+use crate::shard::assets::info::{peer_info, show_asset};
 use crate::shard::control::asset;
-use crate::shard::monitor::info::{peer_info, show_asset};
+use crate::shard::requests::inbox::{Inbox, RequestId};
+use crate::shard::requests::request::{PendingRequest, Request};
 use bytes::Bytes;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::PageRequest;

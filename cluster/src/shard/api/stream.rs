@@ -3,8 +3,7 @@
 //! Invariant: a request is checked against the planned assignments, and a rejected request proposes
 //! nothing.
 
-use super::request::Request;
-use crate::meta::assignment::{Proposed, Requester, StreamAssignment};
+use crate::meta::assignment::{Proposed, StreamAssignment};
 use crate::meta::group::{Group, peer_of};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
@@ -12,8 +11,10 @@ use crate::meta::placement::ChosenPeers;
 use crate::meta::planner::Departure;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
+use crate::shard::assets::new_assignment;
 use crate::shard::control::asset;
 use crate::shard::meta::reconcile::{Reconciler, check_single_move};
+use crate::shard::requests::request::Request;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::StreamConfigRequest;
 use jetstream::api::subjects::{Call, StreamCall};
@@ -217,18 +218,6 @@ fn requested_by(assignment: StreamAssignment, request: &Request<'_>) -> StreamAs
         reply: request.reply(),
         ..assignment
     }
-}
-
-pub(crate) fn new_assignment(
-    client: Requester,
-    created: jetstream::util::time::DateTime,
-    config: StreamConfig,
-    group: Group,
-    cx: &mut ClusterContext<'_>,
-) -> StreamAssignment {
-    let mut sync = "$JSC.SYNC.".to_owned();
-    cx.random.append_name(8, &mut sync);
-    StreamAssignment::new(client, created, config, group, sync)
 }
 
 /// Fails while a single replica is moving from or to a server of version 2.14, because any further

@@ -4,12 +4,12 @@
 //! Invariant: a failure is kept until its assignment is retried or removed, and the delay between
 //! retries grows while any failure remains.
 
-use super::local_id;
 use super::replies::Reply;
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
+use crate::shard::replica::local_id;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::shard::{Announcement, Level};
 use serde_json::json;

@@ -4,12 +4,13 @@
 //! Invariant: the [`Registry`] and the [`Replicas`] contain the same groups, and no migration or
 //! pending reply remains for a group that this server has left.
 
+pub(crate) mod advisories;
 pub(crate) mod assignments;
 pub(crate) mod changes;
 pub(crate) mod consumer_barrier;
-pub(crate) mod emptied;
 pub(crate) mod failures;
 pub(crate) mod held_requests;
+pub(crate) mod info;
 pub(crate) mod leadership;
 pub(crate) mod migration;
 pub(crate) mod orphan_sweeper;
@@ -22,14 +23,13 @@ mod verification;
 pub(crate) mod watchers;
 
 use super::ClusterContext;
-use super::api::passed_requests::LedTerm;
 use super::control::asset;
 use super::groups::GroupEvent;
-use super::monitor::advisories;
-use super::replica::Replicas;
 use super::replica::consumers::ConsumerReplica;
 use super::replica::streams::StreamReplica;
-use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use super::replica::{Replicas, local_id};
+use super::requests::passed_requests::LedTerm;
+use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::raft::Raft;
@@ -37,8 +37,10 @@ use crate::raft::types::{Entry, EntryKind, Index, PeerId, Term};
 use consumer_barrier::Confirmations;
 use jetstream::api::error::ApiError;
 use jetstream::api::requests::StepdownRequest;
+use jetstream::config::StreamConfig;
 use jetstream::shard::{AssetId, ConsumerId, GroupId, Level, ReplyTo, Shard, StreamId};
 use jetstream::util::random::Random;
+use jetstream::util::time::DateTime;
 use migration::Migrations;
 use registry::{Registry, Replicated};
 use replies::Replies;
@@ -58,13 +60,17 @@ fn ready_if(is_done: bool) -> Poll<()> {
     if is_done { Poll::Ready(()) } else { Poll::Pending }
 }
 
-/// Returns the engine's id of an asset, or `None` if the engine does not host the asset.
-pub(crate) fn local_id(asset: &Asset, engine: &Shard) -> Option<AssetId> {
-    let stream = engine.hosted(&asset.account, &asset.stream)?;
-    asset
-        .consumer
-        .as_ref()
-        .map_or(Some(stream.into()), |name| engine.hosted_consumer(stream, name).map(AssetId::from))
+/// Creates the assignment of a new stream, with a random subject for its catch-ups.
+pub(crate) fn new_assignment(
+    client: Requester,
+    created: DateTime,
+    config: StreamConfig,
+    group: Group,
+    cx: &mut ClusterContext<'_>,
+) -> StreamAssignment {
+    let mut sync = "$JSC.SYNC.".to_owned();
+    cx.random.append_name(8, &mut sync);
+    StreamAssignment::new(client, created, config, group, sync)
 }
 
 /// The replicated streams and consumers of one shard, with their migrations and pending replies.

@@ -14,6 +14,7 @@
 //! recorded before any meta state exists, and lasts until each stream is either assigned or set
 //! aside as a conflict.
 
+use super::new_assignment;
 use super::{Assets, Files, ready_if};
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::assignments::is_removed_by;
@@ -23,7 +24,6 @@ use crate::meta::op::Op;
 use crate::meta::planner::group_name;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
-use crate::shard::api::stream::new_assignment;
 use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
 use jetstream::config::{StorageType, StreamMeta};

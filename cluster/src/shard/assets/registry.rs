@@ -7,8 +7,8 @@
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::raft::types::{PeerId, Term};
-use crate::shard::api::passed_requests::LedTerm;
 use crate::shard::control::asset;
+use crate::shard::requests::passed_requests::LedTerm;
 use jetstream::shard::{AssetId, GroupId};
 use jetstream::util::time::Timestamp;
 use std::collections::BTreeMap;

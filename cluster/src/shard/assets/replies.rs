@@ -6,12 +6,12 @@
 
 use super::Assets;
 use super::consumer_barrier::Waiting;
+use super::info::show_asset;
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
-use crate::shard::api::request::RequestInfo;
-use crate::shard::monitor::info::show_asset;
+use crate::shard::requests::request::RequestInfo;
 use jetstream::shard::{
     Announcement, AssetId, ConsumerEntry, GroupId, Incoming, ReplyTo, StreamEntry,
 };

@@ -103,7 +103,7 @@ impl LeavingWatchers {
         let all = streams.flat_map(|stream| stream.consumers.values());
         for found in all.filter(|it| is_watcher_on(cx.own, it)) {
             let asset = asset(found.account(), &found.stream, Some(&found.name));
-            if let Some(AssetId::Consumer(id)) = super::local_id(&asset, cx.engine)
+            if let Some(AssetId::Consumer(id)) = crate::shard::replica::local_id(&asset, cx.engine)
                 && !queued.contains(&id)
             {
                 self.queue.push_back(Watcher { asset, id, since: None, request_due: cx.time });

@@ -8,6 +8,7 @@
 //! Invariant: every open group is scheduled for its engine's deadline, unless the group is waiting
 //! for its turn to hold an election.
 
+pub(crate) mod cluster_id;
 mod failed_logs;
 pub(crate) mod job;
 mod log_senders;
@@ -17,7 +18,6 @@ mod unapplied;
 mod work_queue;
 
 use super::is_over_after;
-use super::meta::foreign_cluster::ClusterId;
 use super::peer_windows::PeerWindows;
 use super::write_budget::{Reservation, Ticket, WriteBudget};
 use crate::entries::stream::unpacked_len;
@@ -30,6 +30,7 @@ use crate::raft::types::{
 use crate::raft::{Config, Effects, Event, Incoming, Input, Notice, Raft, RaftError, Time};
 use crate::raft::{Liveness, Outgoing, Parameters, State};
 use bytes::Bytes;
+use cluster_id::ClusterId;
 use failed_logs::FailedLogs;
 use jetstream::config::StorageType;
 use jetstream::disk::SharedDisk;

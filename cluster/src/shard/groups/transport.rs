@@ -4,12 +4,13 @@
 //! Invariant: messages are sent in order, even when they wait behind a large append entry that a
 //! job is encoding. Only a leader subscribes to proposals.
 
+use super::cluster_id::ClusterId;
+use crate::meta;
 use crate::raft::types::{
     AppendEntryResponse, Extension, Inbox, PeerId, Record, VoteRequest, VoteResponse,
 };
 use crate::raft::wire::{EXTENSION_LEN, WireError};
 use crate::raft::{Incoming, Outgoing, Raft, Time};
-use crate::shard::meta::{self, foreign_cluster::ClusterId};
 use bytes::Bytes;
 use jetstream::shard::{GroupId, Host, Outgoing as Message, Target};
 use std::borrow::Cow;

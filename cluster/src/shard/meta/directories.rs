@@ -16,11 +16,11 @@
 //! directory only after startup. By then, a second server with the same name has disabled its
 //! JetStream.
 
-use super::foreign_cluster::ClusterId;
 use crate::meta::nodes::peer_id;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
+use crate::shard::groups::cluster_id::ClusterId;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;

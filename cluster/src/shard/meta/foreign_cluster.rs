@@ -27,13 +27,11 @@ use crate::meta::Assignments;
 use crate::raft::types::{Index, PeerId, Record, Term, VoteRequest};
 use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
+use crate::shard::groups::cluster_id::ClusterId;
 use jetstream::config::StorageType;
 use jetstream::headers;
 use jetstream::problem::{Finding, Kind};
 use jetstream::shard::{GroupId, Incoming, Level};
-use serde::{Deserialize, Serialize};
-use std::fmt;
-use xxhash_rust::xxh64::xxh64;
 
 /// For how many heartbeats a foreign peer is ignored while there is no sign of the group's own
 /// leader. This is less than an election timeout, so a member that is merely behind does not
@@ -44,51 +42,6 @@ const TIMEOUT: u32 = 3;
 const REPORT_AFTER: u32 = 10;
 /// The header of a relayed API request that only one meta group may serve.
 const ID_HEADER: &str = "Nats-Cluster-Id";
-
-/// The identity of a meta group. The low 16 bits are a checksum, so that a corrupt file does not
-/// make a member look foreign.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct ClusterId(u64);
-
-impl ClusterId {
-    /// Generates a new id, which is as random as the server's id.
-    pub(super) fn generate(cx: &ClusterContext<'_>) -> ClusterId {
-        let seed = cx.now.nanos().cast_unsigned();
-        ClusterId::with_checksum(xxh64(cx.settings.server_id.as_bytes(), seed))
-    }
-
-    fn with_checksum(bits: u64) -> ClusterId {
-        let high = bits & !0xffff;
-        ClusterId(high | (xxh64(&high.to_le_bytes(), 0) & 0xffff))
-    }
-
-    pub(super) fn is_intact(self) -> bool {
-        self == ClusterId::with_checksum(self.0)
-    }
-
-    fn parse(token: &[u8]) -> Option<ClusterId> {
-        let digits = std::str::from_utf8(token).ok().filter(|it| it.len() == 16)?;
-        u64::from_str_radix(digits, 16).ok().map(ClusterId)
-    }
-
-    /// Splits a subject into its leading tokens and the id in its last token. Returns `None` if the
-    /// last token is not an id.
-    pub(crate) fn split_off(subject: &[u8]) -> Option<(&[u8], ClusterId)> {
-        let dot = subject.iter().rposition(|byte| *byte == b'.')?;
-        Some((subject.get(..dot)?, ClusterId::parse(subject.get(dot + 1..)?)?))
-    }
-
-    /// Returns whether this server has a cluster id and that id differs from `self`.
-    pub(super) fn is_foreign(self, cx: &ClusterContext<'_>) -> bool {
-        cx.groups.cluster_id().is_some_and(|own| own != self)
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
 
 /// Marks a relayed API request for this meta group only, if another meta group may also receive the
 /// request.

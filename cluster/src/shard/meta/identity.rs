@@ -6,14 +6,14 @@
 //! cannot be read to rule out a loss. The refusal comes before any log or stream is opened. A
 //! directory without a record belongs to any server that starts on it.
 
-use super::NAME;
 use super::directories::Directories;
-use super::foreign_cluster::ClusterId;
+use crate::meta::NAME;
 use crate::meta::nodes::peer_id;
 use crate::raft::storage::LOGS_DIR;
 use crate::raft::types::{Index, PeerId};
 use crate::shard::ClusterContext;
 use crate::shard::assets::orphans::all_stored_streams;
+use crate::shard::groups::cluster_id::ClusterId;
 use jetstream::disk::Durability;
 use jetstream::shard::{Level, StreamKey, Unusable};
 use serde::{Deserialize, Serialize};

@@ -11,12 +11,13 @@
 //! Invariant: this module never makes a server give up its meta log while the server knows of a
 //! stream.
 
-use super::foreign_cluster::{ClusterId, is_local_peer};
+use super::foreign_cluster::is_local_peer;
 use crate::meta::nodes::peer_id;
 use crate::raft::Time;
 use crate::raft::types::{PeerId, PeerState};
 use crate::shard::ClusterContext;
 use crate::shard::assets::orphans::all_stored_streams;
+use crate::shard::groups::cluster_id::ClusterId;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

@@ -25,19 +25,20 @@ pub(crate) mod reconcile;
 pub(crate) mod results;
 pub(crate) mod snapshots;
 pub(crate) mod start_time;
-pub(crate) mod state;
 pub(crate) mod status;
 mod unreadable_replicas;
 
-use super::api::request::audit_deletion;
+use super::assets::advisories;
 use super::assets::changes::{ChangeQueue, Origin};
 use super::assets::{Files, orphans};
+use super::cluster_log::ClusterLog;
 use super::control::asset;
 use super::groups::GroupEvent;
 use super::groups::job::Opening;
-use super::monitor::advisories;
-use super::monitor::log::ClusterLog;
+use super::meta_state::Meta;
+use super::requests::request::audit_deletion;
 use super::{ClusterContext, ClusterState, MetaCompaction, ServerShard};
+use crate::meta::NAME;
 use crate::meta::op::Op;
 use crate::raft::Config;
 use crate::raft::storage::LogOptions;
@@ -52,12 +53,9 @@ use reconcile::Reconciler;
 use serde_json::json;
 use snapshots::MetaSnapshots;
 use start_time::StartTime;
-use state::Meta;
 use std::sync::Arc;
 use xxhash_rust::xxh64::xxh64;
 
-/// The name of the meta group.
-pub(super) const NAME: &str = "_meta_";
 /// The subjects on which other servers report to the meta leader.
 const LEADER_SUBJECTS: &str = "$SYS.JSC.*.ASSIGNMENT.*";
 

@@ -6,7 +6,6 @@
 use super::evacuation_room::EvacuationRoom;
 use super::leader_queue::LeaderQueue;
 use super::move_queue::LeaderlessChanges;
-use super::state::Meta;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::{Asset, Reconcile, reconcile};
 use crate::meta::group::Group;
@@ -17,6 +16,7 @@ use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::migration::is_new_go_server;
 use crate::shard::control::asset;
+use crate::shard::meta_state::Meta;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::RetentionPolicy;
 use std::collections::BTreeMap;

@@ -5,13 +5,13 @@
 //! stream. A stream that keeps working while a server is offline is counted in that server's
 //! finding.
 
-use super::info::ClusterView;
 use crate::meta::Assignments;
 use crate::meta::assignments::Stream;
 use crate::meta::group::Group;
 use crate::meta::nodes::Nodes;
 use crate::raft::types::PeerId;
 use crate::shard::ServerShard;
+use crate::shard::assets::info::ClusterView;
 use crate::shard::replica::streams::Condition;
 use jetstream::problem::{Finding, Kind};
 use jetstream::shard::{Inspection, StreamId};

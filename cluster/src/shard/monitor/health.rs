@@ -9,18 +9,18 @@
 //! Invariant: a check that takes several calls visits every asset that exists from the first call
 //! to the last.
 
-use super::info::ClusterView;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::assignments::Stream;
 use crate::meta::group::Group;
 use crate::raft::{State, Time};
 use crate::shard::ServerShard;
 use crate::shard::assets::failures::Failures;
-use crate::shard::assets::local_id;
+use crate::shard::assets::info::ClusterView;
 use crate::shard::assets::restore::Restores;
 use crate::shard::control::asset;
 use crate::shard::meta::membership::quorum_report;
 use crate::shard::meta::start_time::StartTime;
+use crate::shard::replica::local_id;
 use crate::shard::replica::streams::Condition;
 use jetstream::shard::{AssetId, GroupId, StoredStreams, Unhealthy};
 use jetstream::util::time::Timestamp;

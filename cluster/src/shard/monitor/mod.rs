@@ -1,9 +1,6 @@
-//! What a cluster reports: health, info, advisories and usage.
+//! What a cluster reports: health, problems, the state of its groups, and usage.
 
-pub(crate) mod advisories;
 pub(crate) mod findings;
 pub(crate) mod health;
-pub(crate) mod info;
-pub(crate) mod log;
 pub(crate) mod reports;
 pub(crate) mod usage;

@@ -6,17 +6,17 @@
 //!
 //! Invariant: a report only reads, and wakes no quiescent group.
 
-use super::info::ClusterView;
-use crate::meta::Assignments;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::nodes::Nodes;
+use crate::meta::{self, Assignments};
 use crate::raft::types::PeerId;
 use crate::raft::{Raft, State, Time};
+use crate::shard::ServerShard;
+use crate::shard::assets::info::ClusterView;
 use crate::shard::context::Services;
 use crate::shard::control::asset;
-use crate::shard::{ServerShard, meta};
 use jetstream::api::responses::ReplicaInfo;
 use jetstream::shard::{AccountDetail, ConsumerRaftGroup, GroupId, StreamDetail};
 use jetstream::types::StreamState;

@@ -12,6 +12,7 @@ pub(crate) mod compaction;
 pub(crate) mod consumers;
 mod digests;
 pub(crate) mod disk_reserve;
+pub(crate) mod emptied;
 mod propose;
 pub(crate) mod publish_credit;
 pub(crate) mod pull_requests;
@@ -24,7 +25,6 @@ mod wakeups;
 mod write_back;
 
 use super::ClusterContext;
-use super::assets::local_id;
 use super::context::Services;
 use super::groups::GroupEvent;
 use super::groups::job::Opening;
@@ -652,6 +652,15 @@ fn open_group(
 
     cx.groups.open(id, config, Opening::new(id, options, cx.now));
     id
+}
+
+/// Returns the engine's id of an asset, or `None` if the engine does not host the asset.
+pub(crate) fn local_id(asset: &Asset, engine: &Shard) -> Option<AssetId> {
+    let stream = engine.hosted(&asset.account, &asset.stream)?;
+    asset
+        .consumer
+        .as_ref()
+        .map_or(Some(stream.into()), |name| engine.hosted_consumer(stream, name).map(AssetId::from))
 }
 
 #[cfg(test)]

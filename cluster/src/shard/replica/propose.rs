@@ -15,7 +15,7 @@ use crate::meta::op::Op;
 use crate::raft::Time;
 use crate::raft::types::Term;
 use crate::shard::ClusterContext;
-use crate::shard::api::request::Request;
+use crate::shard::requests::request::Request;
 use bytes::Bytes;
 use jetstream::api::command::Command;
 use jetstream::api::error::{ApiError, ErrorKind};

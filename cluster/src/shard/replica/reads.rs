@@ -9,7 +9,7 @@
 use super::Replicas;
 use crate::raft::types::Term;
 use crate::raft::{Raft, ReadTicket, State, Time};
-use crate::shard::api::request::{PendingRequest, RequestInfo};
+use crate::shard::requests::request::{PendingRequest, RequestInfo};
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::error::ErrorKind;
 use jetstream::api::subjects::Call;

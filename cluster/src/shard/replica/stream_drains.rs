@@ -24,7 +24,7 @@ use crate::meta::group::peer_of;
 use crate::raft::Time;
 use crate::raft::types::{Index, PeerId};
 use crate::shard::ClusterContext;
-use crate::shard::api::interest_barrier;
+use crate::shard::requests::interest_barrier;
 use jetstream::shard::{GroupId, Target};
 use jetstream::stream::Stream;
 use std::collections::BTreeMap;

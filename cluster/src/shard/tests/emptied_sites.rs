@@ -4,8 +4,8 @@
 use super::script::numbers;
 use super::test_cluster::{Profile, TestCluster};
 use crate::shard::Settings;
+use crate::shard::groups::cluster_id::ClusterId;
 use crate::shard::meta::directories;
-use crate::shard::meta::foreign_cluster::ClusterId;
 use jetstream::disk::SimDisk;
 use serde_json::json;
 

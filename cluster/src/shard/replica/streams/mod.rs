@@ -22,6 +22,7 @@ mod unserved;
 
 use super::compaction::{PendingSnapshot, crowds_disk};
 use super::digests::ReplicaDigest;
+use super::emptied;
 use super::propose::propose_all;
 use super::{checks, standby};
 use crate::entries::stream::{StreamOp, encode_all};
@@ -29,7 +30,6 @@ use crate::meta::assignment::StreamAssignment;
 use crate::raft::types::{Entry, EntryKind, Index, PeerId, Term};
 use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
-use crate::shard::assets::emptied;
 use crate::shard::groups::GroupEvent;
 use crate::shard::successors;
 use apply::Progress;

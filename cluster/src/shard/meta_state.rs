@@ -4,7 +4,7 @@
 //! Invariant: the planned assignments are the committed assignments with the proposals in flight
 //! applied, and only a leader has proposals in flight.
 
-use super::start_time::StartTime;
+use super::meta::start_time::StartTime;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;

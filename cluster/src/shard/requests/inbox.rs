@@ -17,13 +17,13 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     /// Creates an inbox whose subjects start with `prefix` followed by a random name.
-    pub(super) fn new(mut prefix: String, random: &mut Random) -> Inbox {
+    pub(crate) fn new(mut prefix: String, random: &mut Random) -> Inbox {
         random.append_name(8, &mut prefix);
         Inbox { wildcard: prefix + ".*", last: 0 }
     }
 
     /// Returns the wildcard subject that matches all replies.
-    pub(super) fn subject(&self) -> &str {
+    pub(crate) fn subject(&self) -> &str {
         &self.wildcard
     }
 
@@ -32,18 +32,18 @@ impl Inbox {
     }
 
     /// Returns the id and the reply subject for a new request.
-    pub(super) fn next(&mut self) -> (RequestId, String) {
+    pub(crate) fn next(&mut self) -> (RequestId, String) {
         self.last += 1;
         (RequestId(self.last), format!("{}{}", self.prefix(), self.last))
     }
 
-    pub(super) fn contains(&self, subject: &[u8]) -> bool {
+    pub(crate) fn contains(&self, subject: &[u8]) -> bool {
         subject.starts_with(self.prefix().as_bytes())
     }
 
     /// Returns the request to which a reply subject belongs, or `None` if the subject is not from
     /// this inbox.
-    pub(super) fn request_of(&self, subject: &[u8]) -> Option<RequestId> {
+    pub(crate) fn request_of(&self, subject: &[u8]) -> Option<RequestId> {
         let number = subject.strip_prefix(self.prefix().as_bytes())?;
         std::str::from_utf8(number).ok()?.parse().ok().map(RequestId)
     }

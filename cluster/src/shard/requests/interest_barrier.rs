@@ -34,7 +34,7 @@ pub(crate) fn subject(peer: PeerId) -> String {
 }
 
 /// Waits until the servers of this cluster know about the interest in a set of subjects.
-pub(super) struct InterestBarrier {
+pub(crate) struct InterestBarrier {
     subjects: Vec<String>,
     /// The servers that have not confirmed yet; `None` while this server itself lacks the interest.
     unconfirmed: Option<Vec<PeerId>>,
@@ -43,14 +43,14 @@ pub(super) struct InterestBarrier {
 }
 
 impl InterestBarrier {
-    pub(super) fn new(subjects: Vec<String>, now: Time) -> InterestBarrier {
+    pub(crate) fn new(subjects: Vec<String>, now: Time) -> InterestBarrier {
         let is_restore = subjects.iter().any(|it| it.starts_with("$JS.SNAPSHOT.RESTORE."));
         let wait = if is_restore { MAX_RESTORE_WAIT } else { MAX_OWN_WAIT };
         InterestBarrier { subjects, unconfirmed: None, ask_at: now, until: now + wait }
     }
 
     /// Records a server's confirmation. `reply` is the server's peer id.
-    pub(super) fn confirm(&mut self, reply: &[u8]) {
+    pub(crate) fn confirm(&mut self, reply: &[u8]) {
         if let Some(peers) = &mut self.unconfirmed {
             peers.retain(|peer| peer.0[..] != *reply);
         }
@@ -58,7 +58,7 @@ impl InterestBarrier {
 
     /// Queries the other servers when a query is due, with `inbox` as the reply subject. Returns
     /// whether the wait is over.
-    pub(super) fn poll(
+    pub(crate) fn poll(
         &mut self,
         account: &str,
         inbox: &[u8],

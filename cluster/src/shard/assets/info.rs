@@ -2,17 +2,18 @@
 //!
 //! Invariant: a [`ClusterView`] only reads, so monitoring cannot change what it shows.
 
+use super::Assets;
 use crate::meta::assignment::Requester;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::nodes::Nodes;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
-use crate::shard::assets::{Assets, local_id};
 use crate::shard::context::Services;
 use crate::shard::exchange::Shards;
 use crate::shard::groups::Groups;
-use crate::shard::meta::state::Meta;
+use crate::shard::meta_state::Meta;
+use crate::shard::replica::local_id;
 use crate::shard::replica::reads::is_strong;
 use crate::shard::{ClusterContext, Settings};
 use jetstream::api::responses::{Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo};

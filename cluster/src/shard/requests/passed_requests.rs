@@ -75,7 +75,7 @@ impl LedTerm {
 
     /// Returns a copy of `request` for the successor. Returns `None` unless this server has just
     /// transferred its leadership and has not served the request itself.
-    pub(super) fn copy_for_successor(
+    pub(crate) fn copy_for_successor(
         &self,
         request: &Incoming,
         handed_over_in: Option<Term>,
@@ -97,7 +97,7 @@ impl LedTerm {
 
     /// Returns whether this leader should serve a request. Early in the term, remembers an admitted
     /// request so that its copy or original is not served too.
-    pub(super) fn admit(&mut self, request: &Incoming, now: Time) -> bool {
+    pub(crate) fn admit(&mut self, request: &Incoming, now: Time) -> bool {
         let is_copy = is_copy(request);
         let Some(id) = id_of(request) else { return !is_copy };
         if self.served.contains(&Served { id, is_copy: !is_copy }) {
@@ -117,7 +117,7 @@ impl LedTerm {
 }
 
 /// Returns whether a request is a copy that a former leader has passed on.
-pub(super) fn is_copy(request: &Incoming) -> bool {
+pub(crate) fn is_copy(request: &Incoming) -> bool {
     headers::value(&request.header, TERM).is_some()
 }
 
@@ -134,7 +134,7 @@ pub(crate) fn subjects(own: PeerId) -> String {
 }
 
 /// Sends a copy to the successor.
-pub(super) fn send(copy: &Incoming, successor: PeerId, cx: &mut ClusterContext<'_>) {
+pub(crate) fn send(copy: &Incoming, successor: PeerId, cx: &mut ClusterContext<'_>) {
     let subject = [format!("{PREFIX}{successor}.").as_bytes(), &copy.subject[..]].concat();
     let message = Incoming { subject: subject.into(), ..copy.clone() };
     relay::publish(&cx.settings.system_account, &message, cx.out);

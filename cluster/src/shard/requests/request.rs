@@ -81,7 +81,7 @@ impl<'a> Request<'a> {
     /// Returns the client to record in an assignment that this request changes; the audit advisory
     /// names this client. The recorded client also determines the asset's account, so a request
     /// from another account, such as the system account, keeps the `former` client.
-    pub(super) fn client_in_place_of(&self, former: &Requester) -> Requester {
+    pub(crate) fn client_in_place_of(&self, former: &Requester) -> Requester {
         if self.client.owner() == former.owner() { self.client.clone() } else { former.clone() }
     }
 
@@ -222,7 +222,7 @@ impl<'a> Request<'a> {
 }
 
 /// Parses the `Nats-Request-Info` header, in which the client's server identifies the requester.
-pub(super) fn request_info(message: &Incoming) -> Option<Value> {
+pub(crate) fn request_info(message: &Incoming) -> Option<Value> {
     serde_json::from_slice(headers::value(&message.header, headers::REQUEST_INFO)?).ok()
 }
 

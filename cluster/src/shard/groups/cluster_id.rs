@@ -1,0 +1,51 @@
+//! The id by which the members of a meta group recognise the messages of their own cluster.
+
+use crate::shard::ClusterContext;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use xxhash_rust::xxh64::xxh64;
+
+/// The identity of a meta group. The low 16 bits are a checksum, so that a corrupt file does not
+/// make a member look foreign.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ClusterId(u64);
+
+impl ClusterId {
+    /// Generates a new id, which is as random as the server's id.
+    pub(crate) fn generate(cx: &ClusterContext<'_>) -> ClusterId {
+        let seed = cx.now.nanos().cast_unsigned();
+        ClusterId::with_checksum(xxh64(cx.settings.server_id.as_bytes(), seed))
+    }
+
+    fn with_checksum(bits: u64) -> ClusterId {
+        let high = bits & !0xffff;
+        ClusterId(high | (xxh64(&high.to_le_bytes(), 0) & 0xffff))
+    }
+
+    pub(crate) fn is_intact(self) -> bool {
+        self == ClusterId::with_checksum(self.0)
+    }
+
+    pub(crate) fn parse(token: &[u8]) -> Option<ClusterId> {
+        let digits = std::str::from_utf8(token).ok().filter(|it| it.len() == 16)?;
+        u64::from_str_radix(digits, 16).ok().map(ClusterId)
+    }
+
+    /// Splits a subject into its leading tokens and the id in its last token. Returns `None` if the
+    /// last token is not an id.
+    pub(crate) fn split_off(subject: &[u8]) -> Option<(&[u8], ClusterId)> {
+        let dot = subject.iter().rposition(|byte| *byte == b'.')?;
+        Some((subject.get(..dot)?, ClusterId::parse(subject.get(dot + 1..)?)?))
+    }
+
+    /// Returns whether this server has a cluster id and that id differs from `self`.
+    pub(crate) fn is_foreign(self, cx: &ClusterContext<'_>) -> bool {
+        cx.groups.cluster_id().is_some_and(|own| own != self)
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
