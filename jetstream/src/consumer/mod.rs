@@ -581,12 +581,16 @@ impl Consumer {
     }
 
     /// Starts writing the state, if that is due. Run the job on any thread, then call
-    /// [`Consumer::end_write`].
-    pub fn start_write(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
+    /// [`Consumer::end_write`]. For `durable`, see [`ConsumerStore::start_write`].
+    pub fn start_write(
+        &mut self,
+        durable: Option<StreamSequence>,
+        now: Timestamp,
+    ) -> Option<Arc<DiskJob>> {
         if self.closed {
             return None;
         }
-        let job = self.store.start_write(now)?;
+        let job = self.store.start_write(durable, now)?;
         self.confirmations.start_write();
         Some(job)
     }

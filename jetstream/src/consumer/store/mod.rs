@@ -401,12 +401,21 @@ impl ConsumerStore {
     }
 
     /// Starts to write the state if that is due. Run the job on any thread, then call
-    /// [`ConsumerStore::end_write`].
-    pub fn start_write(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
+    /// [`ConsumerStore::end_write`]. `durable` is the stream's last durable sequence, if a crash
+    /// could take later messages.
+    pub fn start_write(
+        &mut self,
+        durable: Option<StreamSequence>,
+        now: Timestamp,
+    ) -> Option<Arc<DiskJob>> {
         if self.next_deadline().is_none_or(|deadline| deadline > now) {
             return None;
         }
-        let state = self.dirty.then(|| self.state.clone());
+        let mut state = self.dirty.then(|| self.state.clone());
+        if let Some((state, durable)) = state.as_mut().zip(durable) {
+            state.undo_skips_after(durable);
+        }
+
         let job = Arc::new(self.files.as_mut()?.job(state, now));
         self.write_from = now.saturating_add(WRITE_INTERVAL);
         self.was_set |= self.dirty;
@@ -458,7 +467,7 @@ impl ConsumerStore {
         // What failed is written again now.
         let _ = self.end_write();
         self.hurry();
-        let job = self.start_write(now);
+        let job = self.start_write(None, now);
         self.closed = true;
         self.replace_write(None);
         job

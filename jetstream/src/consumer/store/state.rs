@@ -111,6 +111,17 @@ impl ConsumerState {
         self.pending.take_below(&self.ack_floor.stream.next());
     }
 
+    /// Takes back the skips beyond the stream's `durable` sequence. A filter or a purge moves a
+    /// consumer past unsynced messages, and recovery would report those as delivered and lost.
+    pub(super) fn undo_skips_after(&mut self, durable: StreamSequence) {
+        // Without a delivery, the position is the consumer's start, which may lie ahead.
+        let has_delivery = !self.delivered.consumer.is_zero();
+        if has_delivery && self.pending.range(durable.next()..).next().is_none() {
+            self.delivered.stream = self.delivered.stream.min(durable);
+            self.ack_floor.stream = self.ack_floor.stream.min(durable);
+        }
+    }
+
     /// How many entries it has. Encoding takes time in proportion.
     pub fn entries(&self) -> usize {
         self.pending.len() + self.redelivered.len()

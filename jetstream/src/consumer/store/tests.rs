@@ -14,7 +14,7 @@ impl ConsumerStore {
     /// Writes the state if it is due.
     fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
         self.check_open()?;
-        if self.start_write(now).is_some() { self.end_write() } else { Ok(()) }
+        if self.start_write(None, now).is_some() { self.end_write() } else { Ok(()) }
     }
 }
 

@@ -414,7 +414,7 @@ impl Fixture {
 /// What a driver does when a consumer's deadline has passed.
 pub(super) fn tick(consumer: &mut Consumer, turn: &mut Turn<'_>) {
     consumer.tick(turn);
-    if consumer.start_write(turn.now).is_some() {
+    if consumer.start_write(None, turn.now).is_some() {
         consumer.end_write().expect("written");
     }
 }

@@ -473,9 +473,13 @@ impl StreamEntry {
 
     /// Starts writing a consumer's state, if that is due.
     pub(crate) fn write_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        let committed = self.stream.committed_sequence();
+        let has_unsynced = !self.stream.is_replicated() && committed < self.stream.last_sequence();
+        let durable = has_unsynced.then_some(committed);
+
         if let Some(entry) = self.consumers.get_mut(id)
             && let is_awaited = entry.consumer.store().is_hurried()
-            && let Some(disk) = entry.consumer.start_write(cx.now)
+            && let Some(disk) = entry.consumer.start_write(durable, cx.now)
         {
             self.sync.flush_order.before_state(&mut self.stream);
             cx.jobs.push("", Job::flush(AssetId::Consumer(id), disk, is_awaited));
