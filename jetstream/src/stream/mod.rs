@@ -161,6 +161,8 @@ pub struct Stream {
     incidents: Incidents,
     /// Set if the stream has replicas on other servers.
     replica: Option<Box<Replica>>,
+    /// This server is about to be elected, and already subscribes to the stream's subjects.
+    stands_by: bool,
 }
 
 impl std::fmt::Debug for Stream {
@@ -216,6 +218,7 @@ impl Stream {
             failure: WriteFailure::default(),
             incidents: Incidents::default(),
             replica: None,
+            stands_by: false,
             config,
             context,
             store,

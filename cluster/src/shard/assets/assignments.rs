@@ -28,8 +28,8 @@ use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::cluster_log::ClusterLog;
 use crate::shard::control::asset;
-use crate::shard::replica::emptied;
 use crate::shard::replica::reads::{Reads, is_strong};
+use crate::shard::replica::{emptied, standby};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
 use jetstream::shard::{
@@ -433,6 +433,9 @@ impl Hosting {
         let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.own));
         let grown = grown.map(|group| new.with_group(group));
         self.host_stream(grown.as_ref().unwrap_or(new), attempt, assets, cx).map(|hosted| {
+            if let Some(id) = cx.engine.hosted(account, name) {
+                standby::end_scaling(id, cx);
+            }
             match hosted {
                 Ok(id) => {
                     self.accounts.insert(account.to_owned());
@@ -485,6 +488,10 @@ impl Hosting {
                     replica.record_update();
                 }
                 let is_replica = group.is_replicated();
+                // After a gap in the log, another server may have been serving the stream.
+                if attempt.origin == Origin::Log {
+                    standby::start_scaling(id, is_replica, assets.replicas(), cx);
+                }
                 let changed =
                     cx.with_stream(id, |it, cx| it.change_hosted_stream(config, is_replica, cx));
                 ready!(changed.ok_or(ErrorKind::StreamNotFound)?)?;
@@ -545,6 +552,9 @@ impl Hosting {
             }
         };
 
+        if !group.is_replicated() && !attempt.has_synced {
+            ready!(ready_if(!standby::is_draining(id, assets.replicas(), cx)));
+        }
         ready!(sync_first(id, new, attempt, assets, cx));
         if !group.is_replicated() && assets.replicas().group_id(id).is_some() {
             // The log is about to be deleted.

@@ -120,7 +120,7 @@ impl Replicas {
             cx.work.pulls.remove(id);
         }
 
-        standby::tick(&self.streams, cx);
+        standby::tick(self, cx);
         stream_drains::tick(&self.streams, cx);
         self.wake_suspects(cx);
 

@@ -14,19 +14,23 @@
 //!
 //! The reply to the first message is [`ACCEPTED`] or empty. The final message has the digests.
 //!
-//! Invariant: a held publish is stored only by the leader of the very next term, and only if the
-//! final message has arrived and does not list the publish. Without this proof, the publish is
-//! dropped without an error reply, because another leader may have stored it.
+//! A server that scales a stream from or to one replica is its own successor. That server holds the
+//! publishes until the stream has its new log or has given up its old log, and needs no digests.
+//!
+//! Invariant: a publish held in a transfer is stored only by the leader of the very next term, and
+//! only if the final message has arrived and does not list the publish. Without this proof, the
+//! publish is dropped without an error reply, because another leader may have stored it.
 
 use super::Replicas;
-use super::streams::{StreamReplica, StreamReplicas};
+use super::stream_drains::MAX_DRAIN;
+use super::streams::StreamReplica;
 use crate::links::leafnodes::rules::without_route;
-use crate::raft::Time;
 use crate::raft::types::{PeerId, Term};
+use crate::raft::{Raft, Time};
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::headers;
 use jetstream::intervention::Intervention;
-use jetstream::shard::{GroupId, Incoming, NoRequester, StreamId, Target};
+use jetstream::shard::{Incoming, NoRequester, StreamId, Target};
 use jetstream::stream::Stream;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -71,14 +75,22 @@ struct Recording {
     digests: Vec<u8>,
 }
 
+/// Why a server holds a stream's publishes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    /// The leader of this term transfers its leadership.
+    Transfer(Term),
+    /// Since this time, the stream's only server starts or gives up a log.
+    Scaling(Time),
+}
+
 /// A successor that stands by.
 struct Holding {
-    group: GroupId,
-    /// The term of the leader that transfers its leadership.
-    term: Term,
+    reason: Reason,
     until: Time,
     publishes: VecDeque<Incoming>,
-    has_final_notice: bool,
+    /// Whether the final message has arrived, or the assignment that scales is carried out.
+    is_handed_over: bool,
     /// Whether this server leads and is passing the held publishes to the stream.
     is_releasing: bool,
 }
@@ -281,10 +293,12 @@ pub(super) fn received(message: &Incoming, replicas: &Replicas, cx: &mut Cluster
 
     let Some(stream) = replica.map(StreamReplica::stream) else { return };
     let standbys = &mut cx.work.standbys;
-    let Some(holding) = standbys.holding.get_mut(&stream).filter(|it| it.term == term) else {
+    let Some(holding) =
+        standbys.holding.get_mut(&stream).filter(|it| it.reason == Reason::Transfer(term))
+    else {
         return;
     };
-    if !std::mem::replace(&mut holding.has_final_notice, true) && !digests.is_empty() {
+    if !std::mem::replace(&mut holding.is_handed_over, true) && !digests.is_empty() {
         let duplicates = standbys.duplicates.entry(stream).or_default();
         duplicates.until = cx.time + DUPLICATES_FOR;
         for digest in digests.iter().take(MAX_DIGESTS) {
@@ -305,23 +319,67 @@ fn stand_by(replica: &StreamReplica, term: Term, cx: &mut ClusterContext<'_>) ->
     if !accepts || cx.work.standbys.is_holding(stream) {
         return false;
     }
+    start_holding(stream, Reason::Transfer(term), cx);
+    true
+}
 
+fn start_holding(stream: StreamId, reason: Reason, cx: &mut ClusterContext<'_>) {
     let holding = Holding {
-        group,
-        term,
+        reason,
         until: cx.time + MAX_STANDBY,
         publishes: VecDeque::new(),
-        has_final_notice: false,
+        is_handed_over: false,
         is_releasing: false,
     };
     cx.work.standbys.holding.insert(stream, holding);
     cx.with_stream(stream, |it, cx| it.stand_by(true, cx));
-    true
+}
+
+/// Holds the publishes of a stream that only this server serves, if the stream must start or give up
+/// a log. [`end_scaling`] must follow.
+pub(crate) fn start_scaling(
+    stream: StreamId,
+    needs_log: bool,
+    replicas: &Replicas,
+    cx: &mut ClusterContext<'_>,
+) {
+    let scales = cx.engine.stream(stream).is_some_and(|it| {
+        it.is_replicated() != needs_log && it.leads() && !it.config().subjects.is_empty()
+    });
+    let raft = replicas.group_id(stream).and_then(|group| cx.groups.raft(group));
+    let is_alone = raft.is_none_or(|raft| raft.members().peers == [cx.own]);
+    if scales && is_alone && !cx.work.standbys.is_holding(stream) {
+        start_holding(stream, Reason::Scaling(cx.time), cx);
+    }
+}
+
+/// Returns whether a scale-down must wait for accepted publishes, which would be lost with the log.
+pub(crate) fn is_draining(
+    stream: StreamId,
+    replicas: &Replicas,
+    cx: &mut ClusterContext<'_>,
+) -> bool {
+    let reason = cx.work.standbys.holding.get(&stream).map(|holding| holding.reason);
+    let (Some(Reason::Scaling(since)), Some(replica)) = (reason, replicas.of_stream(stream)) else {
+        return false;
+    };
+    replica.propose(None, cx);
+    let has_queue = cx.engine.stream(stream).is_some_and(|it| it.queued_bytes() > 0);
+    let has_unapplied =
+        cx.groups.raft(replica.id()).is_some_and(|raft| raft.progress().1 < raft.last().index);
+    (has_queue || has_unapplied) && cx.time < since + MAX_DRAIN
+}
+
+/// Lets the stream have the publishes held since [`start_scaling`] as soon as this server leads.
+pub(crate) fn end_scaling(stream: StreamId, cx: &mut ClusterContext<'_>) {
+    if let Some(holding) = cx.work.standbys.holding.get_mut(&stream) {
+        holding.is_handed_over |= matches!(holding.reason, Reason::Scaling(_));
+    }
 }
 
 /// Lets successors that now lead store their held publishes, and ends the leadership transfers that
 /// have failed.
-pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+pub(super) fn tick(replicas: &Replicas, cx: &mut ClusterContext<'_>) {
     let standbys = &mut cx.work.standbys;
     if cx.time < standbys.due {
         return;
@@ -332,17 +390,28 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
     let mut released = 0;
     for stream in standbys.holding.keys().copied().collect::<Vec<_>>() {
         let Some(holding) = cx.work.standbys.holding.get_mut(&stream) else { continue };
-        let leads = streams.get(&holding.group).is_some_and(StreamReplica::leads);
+        let replica = replicas.of_stream(stream);
+        let raft = replica.and_then(|replica| cx.groups.raft(replica.id()));
+        let leads = replica.is_none_or(StreamReplica::leads);
         let is_serving = leads && cx.engine.stream(stream).is_some_and(Stream::leads);
-        let may_succeed = cx.groups.raft(holding.group).is_some_and(|raft| {
-            let term = raft.hard_state().term;
-            let is_next = term.0 == holding.term.0.saturating_add(1);
-            term == holding.term || (is_next && raft.leader().is_none_or(|it| it == cx.own))
-        });
-        holding.is_releasing = is_serving && may_succeed && holding.has_final_notice;
-        if is_serving {
-            holding.until = holding.until.min(cx.time + MAX_FINAL_WAIT);
-        }
+        let is_uncontested = raft.and_then(Raft::leader).is_none_or(|leader| leader == cx.own);
+
+        let may_succeed = match holding.reason {
+            Reason::Transfer(former) => {
+                if is_serving {
+                    holding.until = holding.until.min(cx.time + MAX_FINAL_WAIT);
+                }
+                raft.map(|raft| raft.hard_state().term).is_some_and(|term| {
+                    term == former || (term.0 == former.0.saturating_add(1) && is_uncontested)
+                })
+            }
+            Reason::Scaling(_) => {
+                // A stream whose assignment is stuck can still store the publishes.
+                holding.is_handed_over |= holding.until <= cx.time;
+                is_uncontested
+            }
+        };
+        holding.is_releasing = is_serving && may_succeed && holding.is_handed_over;
 
         if holding.is_releasing {
             while !is_over_after(released, cx.out) && release_next(stream, cx) {
@@ -405,7 +474,10 @@ fn report_dropped(stream: StreamId, publish: &Incoming, cx: &mut ClusterContext<
 
 /// Forgets a stream that leaves its group. The stream may keep running unreplicated.
 pub(super) fn forget(stream: StreamId, cx: &mut ClusterContext<'_>) {
-    stop_holding(stream, cx);
+    let holding = cx.work.standbys.holding.get(&stream);
+    if holding.is_some_and(|it| matches!(it.reason, Reason::Transfer(_))) {
+        stop_holding(stream, cx);
+    }
     cx.work.standbys.resume(stream);
 }
 
@@ -477,6 +549,26 @@ mod tests {
             assert_ne!(cluster.leading("S"), leader);
             let content = cluster.content("S");
             (0..4).for_each(|server| assert_eq!(stored_from(&content, server), numbers(0..80)));
+        }
+    }
+
+    #[test]
+    fn scaling_from_or_to_one_replica_stores_every_publish_once_and_in_order() {
+        for (seed, from, to) in [(0, 1, 3), (1, 1, 3), (0, 3, 1), (1, 3, 1)] {
+            let mut cluster = slow_cluster(seed);
+            cluster.update("S", json!({ "num_replicas": from }));
+            cluster.settled("S");
+
+            let config = json!({ "name": "S", "subjects": ["s.>"], "num_replicas": to });
+            cluster.publish(0, "$JS.API.STREAM.UPDATE.S", "nobody", "", &config.to_string());
+            for number in 0..600 {
+                cluster.publish(3, "s.a", "", "", &number.to_string());
+                cluster.run_for(Duration::from_millis(5));
+            }
+            let group = cluster.assignment("S").group;
+            assert!(group.desired.is_none() && group.peers.len() == to, "{group:?}");
+            cluster.seconds(2);
+            assert_eq!(cluster.content("S"), numbers(0..600), "seed {seed}, {from} to {to}");
         }
     }
 

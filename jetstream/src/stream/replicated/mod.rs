@@ -215,8 +215,6 @@ pub(super) struct Replica {
     /// This server unsubscribed before it stepped down, so no successor has got the publishes that
     /// still wait for it.
     has_handed_over: bool,
-    /// This follower is about to succeed its leader, and already subscribes to the stream's subjects.
-    stands_by: bool,
     /// A limit of the configuration has changed, and this server has not proposed that.
     pub(super) has_new_limits: bool,
 }
@@ -311,14 +309,12 @@ impl Stream {
 
     /// Whether this replica subscribes to the stream's subjects even if it does not lead.
     pub(crate) fn stands_by(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.stands_by)
+        self.stands_by
     }
 
     /// Sets [`Stream::stands_by`].
     pub(crate) fn set_stands_by(&mut self, stands_by: bool) {
-        if let Some(replica) = &mut self.replica {
-            replica.stands_by = stands_by;
-        }
+        self.stands_by = stands_by;
     }
 
     /// The state of the replica as last set. An unreplicated stream is always in good standing.
