@@ -53,6 +53,12 @@ pub fn withdraw_mirror(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     }
 }
 
+/// Whether two configurations are equal in all fields that [`Limits::applied_to`] leaves alone.
+fn differ_only_in_limits(stored: &StreamConfig, wanted: &StreamConfig) -> bool {
+    let StreamConfig { discard, max_msgs, max_bytes, max_msgs_per_subject, .. } = *stored;
+    *stored == StreamConfig { discard, max_msgs, max_bytes, max_msgs_per_subject, ..wanted.clone() }
+}
+
 impl StreamEntry {
     /// Applies a committed configuration to a stream. The store of a replica that
     /// `stays_replicated` keeps its [`Limits`] until its log changes them.
@@ -70,7 +76,9 @@ impl StreamEntry {
     ) -> Poll<Result<(), ApiError>> {
         let follows_log = stays_replicated && self.stream.is_replicated();
         let has_limits = follows_log || Limits::of(&config) == self.stream.limits_in_force();
-        if *self.stream.config() == config && has_limits {
+        // After a failed update, the stream has the configuration but its store does not.
+        let is_stored = differ_only_in_limits(self.stream.store().config(), &config);
+        if *self.stream.config() == config && has_limits && is_stored {
             return Poll::Ready(Ok(()));
         }
 
