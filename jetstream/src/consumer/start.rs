@@ -167,13 +167,20 @@ impl Consumer {
         let config = self.config();
         // An explicit start sequence applies even if the stream has not reached it yet.
         let may_be_ahead = config.opt_start_seq > 0;
-        let first = if state.first_seq.is_zero() && !may_be_ahead {
+        let mut first = if state.first_seq.is_zero() && !may_be_ahead {
             StreamSequence::new(1)
         } else if chosen > state.last_seq && !may_be_ahead {
             state.last_seq.next()
         } else {
             chosen.max(state.first_seq)
         };
+
+        // A mirror or source skips to its consumer's start. That must not pass removed sequences
+        // that are not durable, because the stream uses them again after a crash.
+        if config.is_internal() && first == state.first_seq {
+            let passed = first.previous().min(turn.visible);
+            first = passed.next().max(StreamSequence::new(config.opt_start_seq));
+        }
 
         let first = first.clamp(StreamSequence::new(1), MAX_START);
         let is_alone = config.replicas(turn.store.config()) <= 1;
