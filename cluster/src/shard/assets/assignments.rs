@@ -265,11 +265,12 @@ impl Hosting {
     /// assignment, is due.
     pub(crate) fn retry_failures(&mut self, cx: &mut ClusterContext<'_>) {
         for Asset { account, stream, .. } in self.failures.take_due(cx.time) {
-            // A failed restore must not come back as an empty stream.
-            let assigned = cx.meta.assignments().stream(&account, &stream);
-            if assigned.is_some_and(|found| !lacks_archive(&found.assignment, cx))
-                && cx.engine.accounts().is_enabled(&account)
-            {
+            let Some(found) = cx.meta.assignments().stream(&account, &stream) else { continue };
+            let assignment = found.assignment.clone();
+            if lacks_archive(&assignment, cx) {
+                // A failed restore must not come back as an empty stream.
+                self.restores.repeat_failure(&assignment, &mut self.failures, cx);
+            } else if cx.engine.accounts().is_enabled(&account) {
                 cx.requeue(&account, Some(&stream));
             }
         }

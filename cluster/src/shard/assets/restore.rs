@@ -23,7 +23,7 @@ use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use bytes::Bytes;
-use jetstream::api::error::ErrorKind;
+use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::Response;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::shard::{ClientId, Level, Outgoing, RestoreId};
@@ -187,6 +187,21 @@ impl Restores {
         None
     }
 
+    /// Reports again that this server has failed to restore a stream, if it has. The first report
+    /// may have reached no meta leader.
+    pub(crate) fn repeat_failure(
+        &self,
+        assignment: &StreamAssignment,
+        failures: &mut Failures,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let stream = asset(assignment.account(), assignment.name(), None);
+        let is_running = self.running.iter().any(|it| it.assignment.created == assignment.created);
+        if self.receiving.contains(&stream) && !is_running {
+            failures.report(&stream, not_restored(), Reply::of_stream(assignment, None), cx);
+        }
+    }
+
     /// Completes the restores whose archives have ended.
     pub(crate) fn follow(
         &mut self,
@@ -217,6 +232,10 @@ impl Restores {
     }
 }
 
+fn not_restored() -> ApiError {
+    ErrorKind::StreamRestore.with("the archive was not restored")
+}
+
 /// Makes a restored stream a replica, or has its assignment removed. Returns the assignments for
 /// its consumers.
 fn end_restore(
@@ -229,9 +248,8 @@ fn end_restore(
     let is_assigned = assigned.is_some_and(|found| found.assignment.created == stream.created);
     let Some(id) = cx.engine.hosted(account, name) else {
         // The client already received the error at the end of its archive.
-        let error = ErrorKind::StreamRestore.with("the archive was not restored");
         let reply = Reply::of_stream(stream, None).filter(|_| is_assigned);
-        failures.report(&asset(account, name, None), error, reply, cx);
+        failures.report(&asset(account, name, None), not_restored(), reply, cx);
         return Vec::new();
     };
 
