@@ -19,6 +19,8 @@ use std::time::Duration;
 const REQUESTS_END_WITHIN: Duration = Duration::from_secs(6);
 /// How long work may take to resume. A source that was refused waits for up to two minutes.
 const RESUMES_WITHIN: Duration = Duration::from_secs(180);
+/// How long a nearly full copy may take for its backlog, as long as the copy advances.
+const TRICKLES_WITHIN: Duration = Duration::from_secs(1800);
 /// How long servers that call themselves healthy may show wrong data.
 const AGREES_WITHIN: Duration = Duration::from_secs(30);
 
@@ -122,6 +124,7 @@ impl Runner<'_> {
         mut attempt: impl FnMut(&mut Self) -> Checked<T>,
     ) -> Checked<T> {
         let (start, mut pause) = (self.now(), Duration::from_millis(100));
+        let mut deadline = start + RESUMES_WITHIN;
         let mut wrong_since = None;
         loop {
             let violation = match attempt(self) {
@@ -136,14 +139,37 @@ impl Runner<'_> {
                 Kind::Lost | Kind::ReplicasDiffer | Kind::Changed | Kind::Duplicated
             );
             wrong_since = if is_wrong_data { wrong_since.or(Some(self.now())) } else { None };
-            if self.now()
-                > wrong_since.map_or(start + RESUMES_WITHIN, |since| since + AGREES_WITHIN)
-            {
-                return Err(violation);
+            if self.now() > wrong_since.map_or(deadline, |since| since + AGREES_WITHIN) {
+                let may_wait = !is_wrong_data && self.now() < start + TRICKLES_WITHIN;
+                if !may_wait || !self.has_trickling_copy()? {
+                    return Err(violation);
+                }
+                deadline += RESUMES_WITHIN;
             }
             self.wait(pause)?;
             pause = Duration::from_secs(8).min(pause * 2);
         }
+    }
+
+    /// Whether a copy that discards new messages still advances. As on the Go server, each refusal
+    /// costs 2 s, so a work queue with room for one job copies one job in that time.
+    fn has_trickling_copy(&mut self) -> Checked<bool> {
+        for (name, config) in self.configs.clone() {
+            let is_copy = config["mirror"].is_object() || config["sources"].is_array();
+            if is_copy && config["discard"] == "new" {
+                let before = self.end_of(&name)?;
+                self.wait(Duration::from_secs(8))?;
+                if self.end_of(&name)? > before {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// The highest last sequence among the replicas of a stream.
+    fn end_of(&mut self, stream: &str) -> Checked<Option<u64>> {
+        Ok(self.replicas_of(stream)?.into_iter().map(|(_, it)| it.last_sequence).max())
     }
 
     /// Gives every consumer a worker that acknowledges. Returns the former behaviours.
