@@ -171,6 +171,7 @@ pub fn reconcile(
         return None;
     }
     desired.id = new_id();
+    desired.removed.retain(|peer| !peers.contains(peer));
     next.scale_up |= peers.iter().any(|peer| !group.has(*peer));
     next.peers.clone_from(peers);
     Some(next)

@@ -263,7 +263,9 @@ impl Planner<'_> {
         desired.paced_move = desired.paced_move.filter(|_| desired.peers == peers);
         desired.scale_down = false;
         desired.preferred = if let [only] = group.peers[..] { Some(only) } else { None };
-        desired.removed.retain(|peer| !peers.contains(peer));
+        // A removed peer cannot vote until it is assigned again, which takes a leader. So the group
+        // must remain able to evict the peer, even if the peer is among the desired `peers`.
+        desired.removed.retain(|peer| !group.has(*peer));
         desired.peers = peers;
         cluster.clone_into(&mut desired.cluster);
         next.desired = Some(desired);
