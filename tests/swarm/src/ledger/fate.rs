@@ -173,7 +173,13 @@ impl<'a> Judge<'a> {
         let may_be_evicted = has_failed_disk
             && !stream.configs.unconfirmed.is_empty()
             && self.expired(name, id, stay).max(self.evicted(name, stay)) != Removed::No;
-        if may_be_purged || may_be_evicted {
+        // A publish whose write has failed may have pushed the message beyond a limit until the
+        // restart. `docs/limitations.md` lists all these cases.
+        let may_be_displaced = has_failed_disk
+            && Smallest::of(stream).any()
+            && stream.entries.range(id + 1..).any(|(_, entry)| *entry == Entry::Unanswered)
+            && self.may_be_outnumbered(name, stay);
+        if may_be_purged || may_be_evicted || may_be_displaced {
             Err("a request or limit may have come first")
         } else if !is_backlog && !is_older(consumer, message) {
             Err("the consumer may be later")
