@@ -70,7 +70,7 @@ pub use reach::Reach;
 pub use removal::{LARGE, PurgedStore};
 pub use replicated::{
     BatchPosition, Change, Demand, NotApplied, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
-    ReplicatedMessage, StoreRules, StoreTail, Verdict,
+    ReplicatedMessage, Standby, StoreRules, StoreTail, Verdict,
 };
 pub use rules::stored_size;
 pub use tracing::Traced;
@@ -161,8 +161,8 @@ pub struct Stream {
     incidents: Incidents,
     /// Set if the stream has replicas on other servers.
     replica: Option<Box<Replica>>,
-    /// This server is about to be elected, and already subscribes to the stream's subjects.
-    stands_by: bool,
+    /// Set if this server is about to be elected, and already subscribes to the stream's subjects.
+    standby: Option<Standby>,
 }
 
 impl std::fmt::Debug for Stream {
@@ -218,7 +218,7 @@ impl Stream {
             failure: WriteFailure::default(),
             incidents: Incidents::default(),
             replica: None,
-            stands_by: false,
+            standby: None,
             config,
             context,
             store,

@@ -31,7 +31,7 @@ use crate::shard::{ClusterContext, is_over_after};
 use jetstream::headers;
 use jetstream::intervention::Intervention;
 use jetstream::shard::{Incoming, NoRequester, StreamId, Target};
-use jetstream::stream::Stream;
+use jetstream::stream::{Standby, Stream};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::btree_map::Entry;
@@ -332,7 +332,12 @@ fn start_holding(stream: StreamId, reason: Reason, cx: &mut ClusterContext<'_>) 
         is_releasing: false,
     };
     cx.work.standbys.holding.insert(stream, holding);
-    cx.with_stream(stream, |it, cx| it.stand_by(true, cx));
+
+    let standby = match reason {
+        Reason::Transfer(_) => Standby::Transfer,
+        Reason::Scaling(_) => Standby::Scaling,
+    };
+    cx.with_stream(stream, |it, cx| it.stand_by(Some(standby), cx));
 }
 
 /// Holds the publishes of a stream that only this server serves, if the stream must start or give up
@@ -463,7 +468,7 @@ fn stop_holding(stream: StreamId, cx: &mut ClusterContext<'_>) {
             report_dropped(stream, &publish, cx);
         }
     }
-    cx.with_stream(stream, |it, cx| it.stand_by(false, cx));
+    cx.with_stream(stream, |it, cx| it.stand_by(None, cx));
 }
 
 fn report_dropped(stream: StreamId, publish: &Incoming, cx: &mut ClusterContext<'_>) {
@@ -570,6 +575,28 @@ mod tests {
             cluster.seconds(2);
             assert_eq!(cluster.content("S"), numbers(0..600), "seed {seed}, {from} to {to}");
         }
+    }
+
+    #[test]
+    fn a_stream_answers_direct_gets_throughout_a_scale_up() {
+        let mut cluster = slow_cluster(0);
+        cluster.update("S", json!({ "num_replicas": 1, "allow_direct": true }));
+        cluster.settled("S");
+        cluster.send("s.a", "", "value");
+        let inbox = cluster.subscribe(3, "reply");
+
+        let config =
+            json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 3, "allow_direct": true });
+        cluster.publish(0, "$JS.API.STREAM.UPDATE.S", "nobody", "", &config.to_string());
+        for _ in 0..600 {
+            cluster.publish(3, "$JS.API.DIRECT.GET.S.s.a", "reply", "", "");
+            cluster.run_for(Duration::from_millis(5));
+        }
+        assert_eq!(cluster.assignment("S").group.peers.len(), 3);
+
+        cluster.seconds(1);
+        let replies = cluster.take(inbox);
+        assert_eq!(replies.iter().filter(|it| text(&it.payload) == "value").count(), 600);
     }
 
     #[test]

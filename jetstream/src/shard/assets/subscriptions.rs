@@ -5,7 +5,7 @@ use crate::consumer::subjects::{ack_subscription, next_subscription};
 use crate::shard::ids::GlobalStreamId;
 use crate::shard::scheduler::run_queue::{NextStep, Progress};
 use crate::shard::{ConsumerId, Host, ShardContext, StreamId, StreamKey, Target, Watcher};
-use crate::stream::{Stream, SubscriptionId};
+use crate::stream::{Standby, Stream, SubscriptionId};
 use crate::util::work_counter;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Subscriptions {
             cx.out.stream_changed(&self.stream.account, &self.stream.name, Some(config));
         }
         // A sealed stream subscribes too, so that publishers get an error.
-        let listens = stream.leads() || stream.stands_by();
+        let listens = stream.leads() || stream.standby().is_some();
         self.set_subjects(if listens { config.subjects.clone() } else { [].into() });
         self.update_direct(stream, cx.out);
     }
@@ -96,11 +96,12 @@ impl Subscriptions {
     }
 
     /// Subscribes to direct gets as the configuration says. A replica serves them only while it is
-    /// current.
+    /// current, or has the only copy of a stream that is being scaled.
     pub(crate) fn update_direct(&mut self, stream: &Stream, out: &mut dyn Host) {
         let config = stream.config();
         let status = stream.replica_status();
-        let serves = status.is_current && (stream.leads() || !status.avoids_gets);
+        let serves = stream.standby() == Some(Standby::Scaling)
+            || (status.is_current && (stream.leads() || !status.avoids_gets));
         let own = config.allow_direct.then(|| (self.stream.name.as_str(), vec![">"]));
         let names = own.into_iter().chain(stream.served_origin()).filter(|_| serves);
         let wanted: Vec<_> =

@@ -22,7 +22,9 @@ use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::Limits;
 use crate::store::{Access, PurgeRequest, Store};
-use crate::stream::{NotApplied, PurgedStore, Repairs, ReplicaStatus, Stream, count_expired};
+use crate::stream::{
+    NotApplied, PurgedStore, Repairs, ReplicaStatus, Standby, Stream, count_expired,
+};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -124,9 +126,11 @@ impl StreamEntry {
 
     /// Sets whether a follower subscribes to the stream's subjects ahead of its election. It keeps
     /// the same subscriptions as the leader. The caller must hold the publishes until then.
-    pub fn stand_by(&mut self, stands_by: bool, cx: &mut ShardContext<'_>) {
-        self.stream.set_stands_by(stands_by);
-        if !self.stream.leads() {
+    pub fn stand_by(&mut self, standby: Option<Standby>, cx: &mut ShardContext<'_>) {
+        self.stream.set_standby(standby);
+        if self.stream.leads() {
+            self.subscriptions.update_direct(&self.stream, cx.out);
+        } else {
             self.update_subscriptions(cx);
         }
     }

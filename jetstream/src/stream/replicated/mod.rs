@@ -159,6 +159,16 @@ pub enum QueueReaders {
     Copies,
 }
 
+/// Why a server subscribes to a stream's subjects before it leads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Standby {
+    /// Another server transfers its leadership.
+    Transfer,
+    /// The stream's only server starts or gives up a log. No other store can be newer, so this
+    /// server keeps answering direct gets.
+    Scaling,
+}
+
 /// The state of a replica, as the cluster layer sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReplicaStatus {
@@ -307,14 +317,14 @@ impl Stream {
         }
     }
 
-    /// Whether this replica subscribes to the stream's subjects even if it does not lead.
-    pub(crate) fn stands_by(&self) -> bool {
-        self.stands_by
+    /// Why this replica subscribes to the stream's subjects even if it does not lead.
+    pub(crate) fn standby(&self) -> Option<Standby> {
+        self.standby
     }
 
-    /// Sets [`Stream::stands_by`].
-    pub(crate) fn set_stands_by(&mut self, stands_by: bool) {
-        self.stands_by = stands_by;
+    /// Sets [`Stream::standby`].
+    pub(crate) fn set_standby(&mut self, standby: Option<Standby>) {
+        self.standby = standby;
     }
 
     /// The state of the replica as last set. An unreplicated stream is always in good standing.

@@ -17,7 +17,7 @@
 //! | lead | it has no fault, and does not fetch |
 //! | take a snapshot, or vouch for a removal | it has not stopped, and lacks at most entries of its log |
 //! | feed consumers | it is whole |
-//! | answer direct gets | it is whole, has not stopped, and was up to date a moment ago |
+//! | answer direct gets | it is whole, has not stopped, and was up to date a moment ago; or it is the only copy and is being scaled |
 //! | serve publishers and requests | it leads, and has settled both questions |
 //!
 //! The replica is healthy if it has not stopped, is whole and up to date, and can read its store.
