@@ -23,7 +23,7 @@ use super::index_db::{IndexFile, IndexedBlock};
 use super::purge::each_record;
 use super::record::{MAX_SEQUENCE, NamedHash, NewRecord, find_next};
 use super::remove::Removal;
-use super::scan::{last_before_damage, scan_verified};
+use super::scan::{find_unwritten, last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
 use super::summaries::Summaries;
 use super::summary::Summary;
@@ -136,6 +136,13 @@ impl Source<'_> {
     }
 }
 
+/// Shortens a file durably.
+fn truncate(disk: &dyn Disk, path: &Path, len: usize) -> io::Result<()> {
+    let file = disk.open(path, OpenMode::ReadWrite)?;
+    file.set_len(len as u64)?;
+    file.sync_data()
+}
+
 /// Sets a block's key, lengths and checksum from its file.
 fn describe(block: &mut Block, content: &BlockContent, key: Option<AssetKey>) {
     block.key = key;
@@ -198,6 +205,9 @@ impl FileStore {
                 read => {
                     miscounted |= read.is_some();
                     self.maintenance.summaries.evict(*number);
+                    if is_last && self.config.resumes_from_last_message() {
+                        self.cut_at_unwritten(*number, before.seq, prior)?;
+                    }
                     self.recover_block(*number, is_last, before, &mut findings, &totals)?;
                 }
             }
@@ -409,6 +419,42 @@ impl FileStore {
         Ok(())
     }
 
+    /// Truncates the last block if a power loss has kept a later write and lost an earlier write.
+    /// Otherwise the stream would resume after the gap. `before` is the highest sequence of the
+    /// earlier blocks.
+    fn cut_at_unwritten(
+        &mut self,
+        number: u32,
+        before: u64,
+        prior: Option<&IndexFile>,
+    ) -> StoreResult<()> {
+        let Some(BlockKey { key, .. }) = self.source().block_key(number)? else { return Ok(()) };
+        let (path, hash) = (self.paths.block(number), self.hash_for_block(number));
+        let unreadable = |error: io::Error| disk_error("read", &path, &error);
+        let content =
+            read_block(self.disk.as_ref(), &path, key.as_ref(), &hash).map_err(unreadable)?;
+        if content.compressed {
+            return Ok(());
+        }
+        let file = self.disk.read(&path).map_err(unreadable)?;
+        let Some((offset, last)) = find_unwritten(&content.data, &file, &hash) else {
+            return Ok(());
+        };
+
+        // An index lists only synced messages, so zeros among those messages are corruption.
+        let last = last.max(before);
+        if prior.is_some_and(|prior| prior.last_seq > last) {
+            return Ok(());
+        }
+        self.warn(format!(
+            "Message block {number}.blk has an incomplete write after sequence {last}: discarding \
+             the last {} bytes",
+            file.len() - offset
+        ));
+        truncate(self.disk.as_ref(), &path, offset)
+            .map_err(|error| disk_error("truncate", &path, &error))
+    }
+
     fn recover_block(
         &mut self,
         number: u32,
@@ -514,11 +560,7 @@ impl FileStore {
     /// Cuts off what follows the last record of a block. That takes no room on the disk.
     fn cut_end(&mut self, block: &mut Block, content: &Bytes, end: usize) {
         let path = self.paths.block(block.index);
-        let cut = self.disk.open(&path, OpenMode::ReadWrite).and_then(|file| {
-            file.set_len(end as u64)?;
-            file.sync_data()
-        });
-        if let Err(error) = cut {
+        if let Err(error) = truncate(self.disk.as_ref(), &path, end) {
             // It is stepped over whenever the block is read; nothing can be appended behind it.
             block.sealed = true;
             self.warn(format!("Could not cut {}: {error}", path.display()));

@@ -68,6 +68,29 @@ pub(super) fn last_before_damage(data: &[u8], written: usize, hash: &NamedHash) 
     is_damaged.then_some(last)
 }
 
+/// If the first invalid bytes of a block look unwritten, and valid records follow, returns their
+/// offset and the highest sequence before that offset. `file` is `data` before decryption.
+///
+/// After a power loss, an unwritten part of a file reads as zeros. A payload may have zeros too, so
+/// only the start of a record and the end of its checksum count.
+pub(super) fn find_unwritten(data: &[u8], file: &[u8], hash: &NamedHash) -> Option<(usize, u64)> {
+    let (mut last, mut gap) = (0, None);
+    scan_verified(data, hash, &mut |item| match item {
+        _ if gap.is_some() => {}
+        ScanItem::Record(_, record) => last = last.max(record.seq),
+        ScanItem::Damage(range) => gap = Some(range),
+    });
+    let gap = gap.filter(|gap| gap.end < data.len())?;
+
+    let bytes = file.get(gap.clone())?;
+    let first_len = RawRecord::parse(data.get(gap.clone())?).map_or(0, |record| record.len);
+    let is_unwritten = [0, first_len, bytes.len()].into_iter().any(|boundary| {
+        let (before, after) = bytes.split_at(boundary);
+        before.ends_with(&[0; 4]) || after.starts_with(&[0; 8])
+    });
+    is_unwritten.then_some((gap.start, last))
+}
+
 /// Whether `tail` is only the start of a record.
 fn is_torn(tail: &[u8], hash: &NamedHash) -> bool {
     match RawRecord::parse(tail) {

@@ -86,6 +86,40 @@ fn a_truncation_keeps_the_positions() {
     );
 }
 
+#[test]
+fn a_source_resumes_before_an_unwritten_gap_but_keeps_what_follows_corruption() {
+    for (filler, is_indexed, expected) in [(0, false, 1), (0, true, 3), (0xff, false, 3)] {
+        for start in [0, 3, 40] {
+            Rig::each(
+                0,
+                |_| {},
+                |rig| {
+                    configure(rig, &["A"]).unwrap();
+                    (1..=3).for_each(|sequence| put_from(rig, "A", sequence));
+                    if is_indexed {
+                        rig.reopen();
+                    }
+                    // This record makes the index outdated.
+                    rig.put("b", "");
+                    rig.store().sync().unwrap();
+                    rig.close_roughly();
+
+                    let mut block = rig.read_file("1.blk");
+                    let len = (block.len() - 31) / 3;
+                    block[len + start..2 * len].fill(filler);
+                    rig.write_file("1.blk", &block);
+                    rig.open();
+                    assert_eq!(
+                        position(rig, "A"),
+                        Some(expected),
+                        "{filler} from {start}, {is_indexed}"
+                    );
+                },
+            );
+        }
+    }
+}
+
 /// A replica gets its tail back. A single stream must source those messages again.
 #[test]
 fn only_a_replica_keeps_its_positions_when_it_has_lost_its_tail() {
