@@ -270,6 +270,7 @@ impl Deployment for Processes {
         let problems = own.map(|row| Problem {
             kind: text(&row["kind"]).leak(),
             stream: text(&row["stream"]),
+            has_invalid_bytes: false,
             cause: format!(
                 "{} {} {}",
                 text(&row["cause"]),

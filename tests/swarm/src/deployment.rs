@@ -78,6 +78,8 @@ pub struct Problem {
     pub stream: String,
     /// The explanation.
     pub cause: String,
+    /// Whether a recovery of the stream is known to have found bytes that are not a record.
+    pub has_invalid_bytes: bool,
 }
 
 /// Servers named `s0`, `s1` and so on, each with its name as a tag, and clients of those servers.

@@ -194,6 +194,8 @@ struct Lifetime {
     copied_configs: Vec<StreamRules>,
     /// The stream has been a work queue, whose limits and times to live discard jobs.
     may_discard_jobs: bool,
+    /// A server has lost power while the stream may have had only one replica.
+    has_lost_power_alone: bool,
     shortest_duplicate_window: Option<Duration>,
     /// The mirrors and sources that were configured to read the stream.
     readers: BTreeSet<String>,
@@ -607,6 +609,7 @@ impl Ledger {
                 };
 
             let replicas = stream.fewest_replicas();
+            stream.lifetime.has_lost_power_alone |= loss == Loss::PageCache && replicas == 1;
             if loses_everything || loss == Loss::Files(name) {
                 stream.losers.insert(server);
                 stream.lifetime.events.insert(event);

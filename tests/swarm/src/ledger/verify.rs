@@ -74,7 +74,7 @@ impl Ledger {
         }
 
         for problem in survey.problems.iter().filter(|_| survey.is_drained) {
-            let Problem { kind, stream, cause } = problem;
+            let Problem { kind, stream, cause, .. } = problem;
             require!(self.explains(&judge, problem), FalseProblem, stream, "{kind}: {cause}");
         }
         Ok(certainty)
@@ -359,6 +359,8 @@ impl Ledger {
         let Some(stream) = self.streams.get(name) else { return false };
         let lifetime = &stream.lifetime;
         match problem.kind {
+            // Recovery cannot tell a torn write from corruption if a later write has survived.
+            "messages_lost" if lifetime.has_lost_power_alone && problem.has_invalid_bytes => true,
             "messages_lost" | "stream_emptied" | "stream_set_aside" => lifetime.has_rewound,
             "stream_degraded" => {
                 problem.cause.contains("replicas are placed")

@@ -439,7 +439,13 @@ impl Deployment for Simulator {
     }
 
     fn problems(&mut self, server: usize) -> Vec<Problem> {
-        let problems = self.cluster.problems(server).into_iter().map(|finding| Problem {
+        let findings = self.cluster.problems(server);
+        let has_invalid_bytes = |stream: &str| {
+            let start = format!(" > {stream}': Message block ");
+            self.log().lines().any(|line| line.contains(&start) && line.contains("is damaged"))
+        };
+        let problems = findings.into_iter().map(|finding| Problem {
+            has_invalid_bytes: has_invalid_bytes(&finding.place.stream),
             kind: finding.kind.description().name,
             stream: finding.place.stream,
             cause: format!("{} {}", finding.cause, finding.detail),
