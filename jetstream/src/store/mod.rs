@@ -130,6 +130,8 @@ pub enum Access<'a> {
     Remove(StreamSequence),
     /// Removing this expired message: [`Store::prepare_removal`], and then [`Access::Remove`].
     Expire(StreamSequence),
+    /// Skipping this many sequences.
+    Skip(u64),
     /// Making the messages up to this sequence durable.
     Sync(StreamSequence),
     /// Storing a message, which may displace others.
@@ -152,6 +154,7 @@ impl Access<'_> {
             Access::Metadata(sequence) => Access::Metadata(sequence),
             Access::Remove(sequence) => Access::Remove(sequence),
             Access::Expire(sequence) => Access::Expire(sequence),
+            Access::Skip(count) => Access::Skip(count),
             Access::Sync(sequence) => Access::Sync(sequence),
             Access::Publish { subject, bytes, last_of } => {
                 Access::Publish { subject: own(subject), bytes, last_of: last_of.map(own) }

@@ -100,9 +100,14 @@ impl StreamEntry {
         message: &Incoming,
         cx: &mut ShardContext<'_>,
     ) -> bool {
-        let access = self.stream.access_of(&message.subject, &message.header, &message.payload);
-        let access =
-            access.filter(|access| self.readers.needs_prefetch(access, self.stream.store()));
+        let skip = self.stream.skip_before(&message.reply);
+        let publish = self.stream.access_of(&message.subject, &message.header, &message.payload);
+        let mut is_needed =
+            |access: &Access<'_>| self.readers.needs_prefetch(access, self.stream.store());
+        let access = match skip {
+            Some(skip) if is_needed(&skip) => Some(skip),
+            _ => publish.filter(is_needed),
+        };
         access.is_some_and(|access| self.prefetch(access, Reader::Message, cx))
     }
 

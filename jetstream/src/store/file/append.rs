@@ -204,10 +204,7 @@ impl FileStore {
             return Err(StoreError::SequencesExhausted);
         }
 
-        let crowded = self.blocks.back().is_some_and(|block| {
-            !block.is_empty() && block.deleted.len().saturating_add(count) > MAX_SKIPS_IN_BLOCK
-        });
-        if crowded {
+        if self.blocks.back().is_some_and(|block| !fits_skips(block, count)) {
             self.roll()?;
         }
 
@@ -342,6 +339,12 @@ impl FileStore {
         let mut blocks = self.blocks.iter().rev().peekable();
         blocks.next_if(|last| fits(last, len, self.block_size));
         blocks.next().is_some_and(|preceding| !self.syncs.is_durable(preceding))
+    }
+
+    /// Like [`FileStore::must_sync_before`], for a mirror that skips `count` sequences.
+    pub(super) fn must_sync_before_skip(&self, count: u64) -> bool {
+        let must_sync = |last: &Block| !fits_skips(last, count) && !self.syncs.is_durable(last);
+        self.failed.is_none() && self.blocks.back().is_some_and(must_sync)
     }
 
     /// Starts a new last block.
@@ -537,6 +540,11 @@ impl FileStore {
 /// Returns whether a record of `len` bytes can be appended to a block of at most `size` bytes.
 fn fits(block: &Block, len: u64, size: u64) -> bool {
     !block.sealed && (block.raw_len == 0 || block.raw_len + len <= size)
+}
+
+/// Returns whether a block can take `count` more skipped sequences.
+fn fits_skips(block: &Block, count: u64) -> bool {
+    block.is_empty() || block.deleted.len().saturating_add(count) <= MAX_SKIPS_IN_BLOCK
 }
 
 /// Writes a block's buffered bytes to its file. A partial write is cut off, to leave its space for

@@ -28,7 +28,8 @@ impl FileStore {
                 self.load_for(&Access::Remove(*seq))
             }
             Access::Sync(seq) if seq.get() <= self.syncs.durable() => Ok(()),
-            Access::Sync(_) => {
+            Access::Skip(count) if !self.must_sync_before_skip(*count) => Ok(()),
+            Access::Sync(_) | Access::Skip(_) => {
                 self.meter.spend_slowly(0)?;
                 self.sync_now().map(drop)
             }

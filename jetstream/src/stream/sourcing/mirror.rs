@@ -3,6 +3,7 @@
 use super::delivery::Delivery;
 use super::origin_gets::is_backfilling;
 use crate::headers;
+use crate::store::Access;
 use crate::store::error::StoreResult;
 use crate::stream::Stream;
 use crate::stream::apply::StorePosition;
@@ -101,6 +102,16 @@ impl Stream {
             Published::Failed(_) => self.disconnect(number),
             _ => {}
         }
+    }
+
+    /// The skip with which an unreplicated mirror reaches the delivery that has this reply subject.
+    pub(crate) fn skip_before(&self, reply: &[u8]) -> Option<Access<'static>> {
+        if self.config.mirror.is_none() || self.is_replicated() {
+            return None;
+        }
+        let next = self.last_sequence.next().get();
+        let count = Delivery::of_reply(reply)?.stream_sequence.saturating_sub(next);
+        (count > 0).then_some(Access::Skip(count))
     }
 
     /// Uses up all sequences up to `last` without messages.

@@ -3,6 +3,7 @@
 use super::crashes::crash_everywhere;
 use super::*;
 use crate::config::StreamSource;
+use crate::store::Access;
 use crate::store::error::StoreResult;
 
 fn configure(rig: &mut Rig, names: &[&str]) -> StoreResult<()> {
@@ -22,6 +23,19 @@ fn put_from(rig: &mut Rig, origin: &str, sequence: u64) {
 
 fn position(rig: &mut Rig, origin: &str) -> Option<u64> {
     Some(rig.store().source_positions().get(&format!("{origin} > >"))?.sequence)
+}
+
+/// A power loss kept only the block that the skip had started, and the mirror resumed there.
+#[test]
+fn a_skip_that_starts_a_block_waits_for_a_sync() {
+    let mut rig = Rig::new();
+    rig.put_many("a", 3);
+    assert!(rig.store().is_cached(&Access::Skip(10)));
+    assert!(!rig.store().is_cached(&Access::Skip(70_000)));
+
+    rig.store().prefetch(&Access::Skip(70_000));
+    assert_eq!(rig.store().syncs.durable(), 3);
+    assert!(rig.store().is_cached(&Access::Skip(70_000)));
 }
 
 #[test]
