@@ -70,6 +70,8 @@ pub(super) struct Flow {
     /// Whether [`Flow::step`] can do something.
     is_ready: bool,
     failure: Option<String>,
+    /// Why a consumer could not be created, if a later attempt may succeed.
+    outage: Option<Failure>,
     record: Option<Record>,
     /// The sequence of the record that was loaded or stored last.
     sequence: u64,
@@ -133,6 +135,7 @@ impl Flow {
             open: 0,
             is_ready: true,
             failure: None,
+            outage: None,
             record: None,
             sequence: 0,
             present: false,
@@ -280,6 +283,9 @@ impl Flow {
             Purpose::Create(at) => {
                 if let (Err(failure), Some(needed)) = (response, self.needed.get_mut(at)) {
                     needed.refused = Some(failure.to_string());
+                    if failure.is_transient() || matches!(failure, Failure::Other(_)) {
+                        self.outage = Some(failure);
+                    }
                 }
             }
             Purpose::LastRetained(filter) => self.retaining.found_last(filter, response),
@@ -753,6 +759,13 @@ impl Flow {
                 if subscribe.recorded {
                     session.sequence = self.sequence;
                 }
+                // Clients take a refused filter as final, but subscribe again when they reconnect.
+                if let Some(failure) = self.outage.take() {
+                    let text = format!("unable to add a consumer for a subscription: {failure}");
+                    context.notify(connection, Outcome::Failed(text));
+                    return FlowStep::Done;
+                }
+
                 let granted = std::mem::take(&mut self.granted);
                 let wants = subscribe.filters.iter().enumerate();
                 let wants = wants.filter(|(at, wanted)| {

@@ -26,6 +26,8 @@ struct Streams {
     requested: Vec<String>,
     /// Subjects of requests that are refused begin so.
     refuses: Option<&'static str>,
+    /// Those requests are refused for lack of a leader.
+    is_unavailable: bool,
     /// Retained messages that an older server has stored under one subject.
     older: BTreeMap<u64, String>,
     /// Somebody listens to the consumers.
@@ -65,7 +67,7 @@ impl Streams {
         let subject = request.subject.as_str();
         self.requested.push(subject.to_owned());
         if self.refuses.is_some_and(|start| subject.starts_with(start)) {
-            return refusal(10099).to_string().into();
+            return refusal(if self.is_unavailable { 10008 } else { 10099 }).to_string().into();
         }
         if subject.starts_with('$') {
             return self.store(subject, &request.header, &request.body).to_string().into();
@@ -428,6 +430,25 @@ fn lost_consumers_are_created_again() {
             assert!(world.granted()[0].refused.is_some());
         }
     }
+}
+
+#[test]
+fn an_outage_during_a_subscribe_ends_the_connection() {
+    let mut world = World::new();
+    world.connect(1, "sub", false);
+    world.told();
+    world.streams.refuses = Some("CONSUMER.DURABLE.CREATE");
+    world.streams.is_unavailable = true;
+    world.subscribe(1, "sub", &[("foo", 1)]);
+    assert!(matches!(world.last(), Outcome::Failed(_)));
+    world.leave(1, "sub", Leave::default());
+
+    world.streams.refuses = None;
+    world.connect(2, "sub", false);
+    world.told();
+    world.subscribe(2, "sub", &[("foo", 1)]);
+    assert!(world.granted()[0].refused.is_none());
+    assert_eq!(world.streams.consumers.len(), 1);
 }
 
 /// A full account refused the record, and the consumers kept every later message for good.
