@@ -125,11 +125,16 @@ impl PullRequest {
         Ok(request)
     }
 
-    /// Writes a body that [`PullRequest::parse`] accepts. Heartbeats become more frequent, or end,
-    /// if the request expires too soon for them.
+    /// Writes a body that [`PullRequest::parse`] accepts. Heartbeats become more frequent if the
+    /// request expires too soon for them. The request lasts for at least two heartbeats, because only
+    /// a request with heartbeats waits for a server that is down.
     pub(crate) fn encode(&self) -> String {
         let Some(priority) = &self.priority else { return self.batch.to_string() };
-        let expires = self.expires.unwrap_or(0);
+        let mut expires = self.expires.unwrap_or(0);
+        if expires > 0 && !self.heartbeat.is_zero() {
+            expires = expires.max(2 * MIN_HEARTBEAT);
+        }
+
         let wanted = i64::try_from(self.heartbeat.as_nanos()).unwrap_or(i64::MAX);
         let heartbeat = wanted.min(expires / 2);
         let body = serde_json::json!({
@@ -137,7 +142,7 @@ impl PullRequest {
             "batch": self.batch,
             "max_bytes": self.max_bytes,
             "no_wait": self.no_wait,
-            "idle_heartbeat": if heartbeat < MIN_HEARTBEAT { 0 } else { heartbeat },
+            "idle_heartbeat": heartbeat.max(0),
             "group": priority.group,
             "min_pending": priority.min_pending,
             "min_ack_pending": priority.min_ack_pending,

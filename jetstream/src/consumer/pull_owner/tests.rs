@@ -95,7 +95,7 @@ fn the_rest_of_an_interrupted_request_replaces_the_request() {
 /// A client gives a consumer up permanently when its request is refused as malformed.
 #[test]
 fn a_resent_request_stays_valid_however_little_time_it_has_left() {
-    for (waited, heartbeat) in [(90, 400), (590, 200), (980, 0)] {
+    for (waited, heartbeat) in [(90, 400), (590, 200), (980, 10)] {
         let mut bench = Bench::new();
         let first = bench.pull(&json!({ "expires": SECOND, "idle_heartbeat": 400_000_000 }));
         bench.now = Duration::from_millis(waited);
