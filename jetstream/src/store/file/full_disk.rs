@@ -129,7 +129,12 @@ impl FileStore {
     }
 
     pub(super) fn has_ample_room(&self) -> bool {
-        self.disk.free_bytes(&self.paths.dir).is_none_or(|free| free >= AMPLE_ROOM)
+        self.has_free_bytes(AMPLE_ROOM)
+    }
+
+    /// Whether the disk has this much free space, or does not tell.
+    pub(super) fn has_free_bytes(&self, bytes: u64) -> bool {
+        self.disk.free_bytes(&self.paths.dir).is_none_or(|free| free >= bytes)
     }
 
     /// Reserves space in the last block's file.

@@ -141,6 +141,7 @@ impl FileStore {
             return Ok(());
         }
 
+        self.yield_summaries()?;
         if let Some(index) = self.wanted_key() {
             self.write_key_ahead(index)?;
         }
@@ -162,7 +163,7 @@ impl FileStore {
         if self.index.is_stale() && self.maintenance.index_deadline.is_some_and(|due| due <= now) {
             // Before the index file is written, because a rewrite removes that.
             self.look_for_garbage();
-            if self.has_ample_room() {
+            if self.has_room_for_summaries() {
                 self.maintenance.summaries.retry();
             }
         }

@@ -38,6 +38,15 @@ use crate::util::clock::ClockStep;
 const BLOCKS_PER_TICK: usize = 4;
 /// The pause after each block of the backlog, which leaves the disk and the store to clients.
 const BACKLOG_PAUSE_NANOS: i64 = 100_000_000;
+/// With less free disk space, summaries are removed. A clustered server needs 96 MiB for its reserve.
+const ROOM_TO_KEEP: u64 = 128 << 20;
+/// With less free disk space, no summary is written. The margin keeps a removed summary away.
+const ROOM_TO_WRITE: u64 = ROOM_TO_KEEP + (64 << 20);
+/// The summary of a smaller block frees too little to be removed.
+const MIN_YIELDING_BLOCK_BYTES: u64 = 1 << 20;
+/// The summaries that are removed with one fsync, and in one tick.
+const REMOVALS_PER_SYNC: usize = 8;
+const REMOVALS_PER_TICK: usize = 256;
 
 /// The pause of the backlog. A store has no clock, so it learns from the next tick when the work on a
 /// block has ended. On a slow disk, a pause that began with the work would leave clients no time.
@@ -374,6 +383,38 @@ impl FileStore {
         Ok(())
     }
 
+    /// Whether the disk has room for new summaries.
+    pub(super) fn has_room_for_summaries(&self) -> bool {
+        self.has_free_bytes(ROOM_TO_WRITE)
+    }
+
+    /// Removes the oldest summaries while the disk is nearly full. No storage limit counts
+    /// summaries, so they must not take the space that the limits leave to messages.
+    pub(super) fn yield_summaries(&mut self) -> StoreResult<()> {
+        let maintenance = &self.maintenance;
+        // A summary may be the only evidence of what a corrupt block has lost.
+        let may_be_corrupt = !maintenance.suspects.is_empty()
+            || !maintenance.erase.is_empty()
+            || self.lost_range().is_some();
+        if maintenance.summaries.on_disk.is_empty()
+            || may_be_corrupt
+            || self.has_free_bytes(ROOM_TO_KEEP)
+        {
+            return Ok(());
+        }
+
+        let large = self.blocks.iter().filter(|block| block.raw_len >= MIN_YIELDING_BLOCK_BYTES);
+        let present = large.map(|block| block.index).filter(|it| maintenance.summaries.has(*it));
+        let oldest = Vec::from_iter(present.take(REMOVALS_PER_TICK));
+        for blocks in oldest.chunks(REMOVALS_PER_SYNC) {
+            self.discard_summaries(blocks)?;
+            if self.has_free_bytes(ROOM_TO_KEEP) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// When the next summary is due, and the position of its block.
     pub(super) fn next_summary(&self) -> Option<(i64, usize)> {
         let summaries = &self.maintenance.summaries;
@@ -422,7 +463,7 @@ impl FileStore {
             summaries.backlog.remove(&index);
 
             // The last free bytes are for messages.
-            if !self.has_ample_room() {
+            if !self.has_room_for_summaries() {
                 self.maintenance.summaries.postponed.insert(index);
             } else if let Err(error) = self.write_summary(position) {
                 self.maintenance.summaries.postponed.insert(index);

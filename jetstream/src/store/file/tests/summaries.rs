@@ -602,6 +602,30 @@ fn a_summary_that_could_not_be_written_is_tried_again() {
 }
 
 #[test]
+fn summaries_leave_a_nearly_full_disk_to_messages() {
+    let mut rig = Rig::small(1_200_000, |_| {});
+    rig.summaries_from = 0;
+    rig.reopen();
+    for _ in 0..5 {
+        rig.put("foo", &"x".repeat(550_000));
+    }
+    rig.sum_up();
+
+    rig.disk.set_reports_room(true);
+    for (mebibytes, summaries) in [(160, 2), (100, 0), (160, 0), (300, 2)] {
+        rig.disk.set_capacity(Some(mebibytes << 20));
+        for _ in 0..2 {
+            rig.maintenance();
+            rig.put("foo", "small");
+            rig.sum_up();
+        }
+        assert_eq!(rig.files(SUMMARY_SUFFIX).len(), summaries, "{mebibytes} MiB");
+    }
+    rig.kill_after_sync();
+    assert_eq!(rig.sequences().len(), 13);
+}
+
+#[test]
 fn damage_that_is_met_in_summing_up_a_block_is_a_loss() {
     let mut rig = filled();
     rig.put_many("foo", 4);
