@@ -91,6 +91,27 @@ fn followers_expire_messages_by_their_own_clocks_only_while_a_go_server_leads() 
     }
 }
 
+#[test]
+fn followers_answer_direct_gets_during_an_election_but_not_for_ever() {
+    let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
+    cluster.hand_over("S", 0);
+    cluster.seconds(4);
+    for number in 0..15 {
+        cluster.send("s.a", "", &number.to_string());
+        cluster.run_for(Duration::from_millis(100));
+    }
+    let answers = |cluster: &TestCluster| {
+        cluster.subjects_of(1, false).contains(&"$JS.API.DIRECT.GET.S".to_owned())
+    };
+
+    cluster.mute(&["$NRG."]);
+    cluster.kill(0, false);
+    cluster.run_for(Duration::from_millis(1_600));
+    assert!(answers(&cluster));
+    cluster.seconds(3);
+    assert!(!answers(&cluster));
+}
+
 /// When it stepped down, it counted as current for another 750 ms.
 #[test]
 fn an_isolated_leader_answers_no_direct_get_until_it_is_current_again() {

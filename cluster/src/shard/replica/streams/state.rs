@@ -36,6 +36,8 @@ use jetstream::stream::Stream;
 /// How long a replica still counts as current: a busy follower is often an entry behind, and a
 /// change of leader takes a moment.
 const CURRENT_FOR: Time = Time::from_millis(750);
+/// Replaces [`CURRENT_FOR`] while a peer is unreachable, to cover the election after a crash.
+const CURRENT_IN_FAILOVER_FOR: Time = Time::from_secs(2);
 
 /// What a replica does with its log; see the module.
 #[derive(Default)]
@@ -215,8 +217,12 @@ impl StreamReplica {
         progress.is_isolated = cx.groups.is_isolated_leader(self.id, cx.time)
             || (progress.is_isolated && !is_up_to_date);
 
+        let others = cx.groups.peers(self.id).iter().filter(|peer| **peer != cx.own);
+        let has_lost_peer =
+            !is_up_to_date && others.filter_map(|it| cx.nodes.get(*it)).any(|it| !it.is_reachable);
+        let grace = if has_lost_peer { CURRENT_IN_FAILOVER_FOR } else { CURRENT_FOR };
         match progress.current_at {
-            Some(at) if cx.time < at + CURRENT_FOR && !progress.is_isolated => Readers::Everybody,
+            Some(at) if cx.time < at + grace && !progress.is_isolated => Readers::Everybody,
             Some(_) => Readers::Consumers,
             // After a power loss, the part of the store that replay has not compared yet may have
             // holes.
