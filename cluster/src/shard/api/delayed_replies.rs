@@ -200,6 +200,7 @@ mod tests {
     fn a_pause_waits_for_the_consumers_leader_but_not_for_ever() {
         for (resumes, millis) in [(true, 400), (false, 1_200)] {
             let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.make_meta_leader(0);
             let stream = json!({ "name": "T", "placement": { "tags": ["s1"] } });
             cluster.api(0, "STREAM.CREATE.T", &stream.to_string());
             let consumer = json!({ "stream_name": "T", "config": { "durable_name": "c" } });
