@@ -22,7 +22,6 @@
 //! publish is dropped without an error reply, because another leader may have stored it.
 
 use super::Replicas;
-use super::stream_drains::MAX_DRAIN;
 use super::streams::StreamReplica;
 use crate::links::leafnodes::rules::without_route;
 use crate::raft::types::{PeerId, Term};
@@ -44,6 +43,8 @@ pub(super) const ACCEPTED: &[u8] = b"1";
 /// How long a successor stands by, which is longer than an election timeout. A leadership transfer
 /// takes milliseconds, or seconds on stalled servers.
 const MAX_STANDBY: Time = Time::from_secs(10);
+/// How long a scale-down waits for its accepted publishes, which may need several slow fsyncs.
+const MAX_SCALE_DOWN_WAIT: Time = Time::from_secs(5);
 /// How long a new leader waits for the final message. The former leader may have crashed.
 const MAX_FINAL_WAIT: Time = Time::from_millis(250);
 /// How long a publish can be in transit to the successor after the leader has accepted it. This is
@@ -372,7 +373,7 @@ pub(crate) fn is_draining(
     let has_queue = cx.engine.stream(stream).is_some_and(|it| it.queued_bytes() > 0);
     let has_unapplied =
         cx.groups.raft(replica.id()).is_some_and(|raft| raft.progress().1 < raft.last().index);
-    (has_queue || has_unapplied) && cx.time < since + MAX_DRAIN
+    (has_queue || has_unapplied) && cx.time < since + MAX_SCALE_DOWN_WAIT
 }
 
 /// Lets the stream have the publishes held since [`start_scaling`] as soon as this server leads.
@@ -575,6 +576,25 @@ mod tests {
             cluster.seconds(2);
             assert_eq!(cluster.content("S"), numbers(0..600), "seed {seed}, {from} to {to}");
         }
+    }
+
+    #[test]
+    fn a_scale_down_waits_for_a_slow_disk() {
+        let mut cluster = slow_cluster(0);
+        let leader = cluster.leading("S");
+        cluster.transit().job_time.insert(leader, Duration::from_millis(900));
+
+        let config = json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 1 });
+        cluster.publish(0, "$JS.API.STREAM.UPDATE.S", "nobody", "", &config.to_string());
+        for number in 0..600 {
+            cluster.publish(3, "s.a", "", "", &number.to_string());
+            cluster.run_for(Duration::from_millis(50));
+        }
+        assert_eq!(cluster.assignment("S").group.peers.len(), 1);
+
+        cluster.transit().job_time.clear();
+        cluster.seconds(5);
+        assert_eq!(cluster.content("S"), numbers(0..600));
     }
 
     #[test]

@@ -43,7 +43,7 @@ const MAX_PROBE_WAIT: Time = Time::from_millis(250);
 const TRANSIT: Time = Time::from_millis(25);
 /// How long a leader waits for its queue to empty. Publishes that are still queued then are
 /// rejected.
-pub(super) const MAX_DRAIN: Time = Time::from_millis(500);
+const MAX_DRAIN: Time = Time::from_millis(500);
 /// The time between two steps, in which the shard processes its inbox.
 const INTERVAL: Time = Time::from_millis(5);
 
