@@ -93,6 +93,21 @@ fn the_unit_gives_the_server_what_it_needs() {
 }
 
 #[test]
+fn the_unit_allows_what_the_unit_of_debians_go_server_allows() {
+    let unit = read("packaging/systemd/nats-server.service");
+    for restriction in [
+        "ProtectSystem=",
+        "ProtectHome=",
+        "RemoveIPC=",
+        "UMask=",
+        "PrivateUsers=",
+        "CapabilityBoundingSet=",
+    ] {
+        assert!(!unit.lines().any(|own| own.starts_with(restriction)), "{restriction}");
+    }
+}
+
+#[test]
 fn the_readme_and_the_page_on_installing_name_flags_and_files_that_exist() {
     let help = Command::new(SERVER).arg("--help").output().expect("it runs");
     let help = [help.stdout, help.stderr].concat();
