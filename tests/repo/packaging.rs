@@ -86,6 +86,8 @@ fn the_unit_gives_the_server_what_it_needs() {
         assert!(unit.lines().any(|own| own == line), "{line}");
     }
 
+    assert!(unit.contains(" AF_NETLINK"), "a cluster advertises the addresses of its interfaces");
+
     // The server reads /proc/sys, /proc/locks and /sys.
     for hiding in ["ProcSubset=", "InaccessiblePaths=", "TemporaryFileSystem="] {
         assert!(!unit.lines().any(|own| own.starts_with(hiding)), "{hiding}");
