@@ -23,14 +23,11 @@ jobs:
       - run: |
           dpkg --add-architecture arm64
           apt-get update
-          apt-get install -y musl-dev musl-dev:arm64 gcc-aarch64-linux-gnu npm
+          apt-get install -y musl-dev musl-dev:arm64 gcc-aarch64-linux-gnu npm python3
+          apt-get install -y --no-install-recommends e2fsprogs mmdebstrap qemu-system-x86 qemu-user
           rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl
       - run: NATS_SERVER_GIT_COMMIT=$(echo "$GITHUB_SHA" | cut -c1-7) packaging/build
-      - name: Install the package and start its binary
-        run: |
-          apt-get install -y ./target/packages/*_amd64.deb
-          nats-server --version
-          runuser -u nats -- nats-server -t -c /etc/nats-server.conf
+      - run: packaging/boot-test
       - name: Collect the lock files of what the binary is built from
         run: install -D -m 644 -t target/sbom/nats-server Cargo.lock console/package-lock.json
       - uses: anchore/sbom-action@v0
