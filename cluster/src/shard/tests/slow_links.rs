@@ -138,6 +138,7 @@ fn leaders_are_balanced_only_after_the_catch_ups() {
     cluster.seconds(2);
 
     // The catch-up takes 13 s.
+    cluster.transit().delay = Duration::from_millis(2);
     cluster.transit().bandwidth.insert(2, SLOW / 4);
     cluster.start(2);
     // A simulated server keeps its id, so its peers do not notice the restart.
