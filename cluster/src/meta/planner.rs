@@ -99,8 +99,13 @@ impl StreamAssignment {
     /// offline, so such a peer does not count. Only the group's members know if that has failed.
     pub(crate) fn lacks_quorum(&self, group: &Group, offline: &[PeerId]) -> bool {
         let online = group.peers.iter().filter(|peer| !offline.contains(peer));
-        let missing =
-            offline.iter().filter(|peer| group.desired.is_none() || !self.is_joining(**peer));
+        // An evacuation records no origin, but `preferred` names a group's only former peer.
+        let is_new = |peer: PeerId| {
+            group.desired.as_ref().is_some_and(|desired| {
+                self.is_joining(peer) || desired.preferred.is_some_and(|only| only != peer)
+            })
+        };
+        let missing = offline.iter().filter(|peer| !is_new(**peer));
         missing.count() >= online.count()
     }
 
