@@ -9,7 +9,7 @@ use super::block::{Block, Mark};
 use super::encryption::AssetKey;
 use super::files::disk_error;
 use super::record::{DEPENDENT_TIME, MAX_SEQUENCE, NewRecord, RecordKind, stored_len};
-use super::{FLUSH_THRESHOLD, FileStore, MAX_BLOCK_SIZE, SubjectInfo};
+use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
 use crate::config::StoreCompression;
 use crate::disk::{Durability, OpenMode, is_full, write_new};
 use crate::headers;
@@ -319,13 +319,13 @@ impl FileStore {
     }
 
     /// Returns whether a record of that length goes into the last block. A full block that
-    /// [must be synced first](FileStore::must_sync_before) takes the records that do not wait for
-    /// the sync, such as tombstones.
+    /// [must be synced first](FileStore::must_sync_before) grows by up to an eighth, for
+    /// tombstones and for the header that a source adds after that check.
     pub(super) fn last_block_takes(&self, len: u64) -> bool {
         self.blocks.back().is_some_and(|block| {
             fits(block, len, self.block_size)
                 || (self.must_sync_before(len)
-                    && fits(block, len, self.block_size + MAX_BLOCK_SIZE))
+                    && fits(block, len, self.block_size + self.block_size / 8))
         })
     }
 
