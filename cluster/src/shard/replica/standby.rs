@@ -24,7 +24,7 @@
 use super::Replicas;
 use super::streams::StreamReplica;
 use crate::links::leafnodes::rules::without_route;
-use crate::raft::types::{PeerId, Term};
+use crate::raft::types::{Index, PeerId, Term};
 use crate::raft::{Raft, Time};
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::headers;
@@ -92,6 +92,8 @@ struct Holding {
     publishes: VecDeque<Incoming>,
     /// Whether the final message has arrived, or the assignment that scales is carried out.
     is_handed_over: bool,
+    /// In a scale-down, the end of the log when all accepted publishes had been proposed.
+    last_publish: Option<Index>,
     /// Whether this server leads and is passing the held publishes to the stream.
     is_releasing: bool,
 }
@@ -330,6 +332,7 @@ fn start_holding(stream: StreamId, reason: Reason, cx: &mut ClusterContext<'_>) 
         until: cx.time + MAX_STANDBY,
         publishes: VecDeque::new(),
         is_handed_over: false,
+        last_publish: None,
         is_releasing: false,
     };
     cx.work.standbys.holding.insert(stream, holding);
@@ -371,9 +374,11 @@ pub(crate) fn is_draining(
     };
     replica.propose(None, cx);
     let has_queue = cx.engine.stream(stream).is_some_and(|it| it.queued_bytes() > 0);
-    let has_unapplied =
-        cx.groups.raft(replica.id()).is_some_and(|raft| raft.progress().1 < raft.last().index);
-    (has_queue || has_unapplied) && cx.time < since + MAX_SCALE_DOWN_WAIT
+    let holding = cx.work.standbys.holding.get_mut(&stream);
+    let Some((raft, holding)) = cx.groups.raft(replica.id()).zip(holding) else { return false };
+    let is_drained =
+        !has_queue && *holding.last_publish.get_or_insert(raft.last().index) <= raft.progress().1;
+    !is_drained && cx.time < since + MAX_SCALE_DOWN_WAIT
 }
 
 /// Lets the stream have the publishes held since [`start_scaling`] as soon as this server leads.

@@ -112,16 +112,13 @@ fn publishers_that_have_waited_for_the_sync_of_a_scale_up_are_answered() {
     cluster.transit().job_time = [(leader, Duration::from_millis(20))].into();
     let inbox = cluster.subscribe(leader, "answer");
     cluster.begin_edit(json!({ "num_replicas": 3 }));
-    let mut sent = 0;
-    while cluster.subjects_of(leader, false).contains(&"s.>".to_owned()) && sent < 2_000 {
+    for _ in 0..200 {
         cluster.publish(leader, "s.a", "answer", "", "x");
         cluster.run_for(Duration::from_millis(5));
-        sent += 1;
     }
+    assert!(cluster.raft_of(leader, "S").is_some(), "the stream has no log yet");
     cluster.converge();
     let responses = cluster.take(inbox);
-    let stored =
-        responses.iter().filter(|response| !text(&response.payload).contains("error")).count();
-    assert!(stored < sent, "no message has waited");
-    assert_eq!((responses.len(), cluster.content("S").len()), (sent, stored));
+    assert!(responses.iter().all(|response| !text(&response.payload).contains("error")));
+    assert_eq!((responses.len(), cluster.content("S").len()), (200, 200));
 }
