@@ -65,6 +65,8 @@ impl Large {
         config["name"] = "S".into();
         config["subjects"] = json!(["s.>", "other.>"]);
         config["max_bytes"] = 100_000.into();
+        // With atomic batches, the end of a block would depend on the syncs.
+        config["allow_atomic"] = false.into();
         server.stream(config);
         server.change("S", &json!({"max_bytes": -1}));
         for config in consumers {
@@ -76,6 +78,9 @@ impl Large {
             let names = (first..first + PER_MILLISECOND).map(|n| subject(n % subjects));
             server.store_with_payload("S", names, &[b'x'; PAYLOAD_BYTES]);
             server.now = server.now.saturating_add(Duration::from_millis(1));
+        }
+        if fields["allow_atomic"] == true {
+            server.change("S", &json!({"allow_atomic": true}));
         }
         // The acknowledgement shows that all messages are durable.
         server.publish("other.last", "x");
