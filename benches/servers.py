@@ -185,8 +185,11 @@ def configurations(layout, ports, mqtt_ports):
 
 
 @contextlib.contextmanager
-def start(binary, layout, jetstream="", environment=None):
-    """Runs the servers of a layout on empty directories. `jetstream` goes into the block of that name."""
+def start(binary, layout, jetstream="", environment=None, prepare_store=contextlib.nullcontext):
+    """Runs the servers of a layout on empty directories. `jetstream` goes into the block of that name.
+
+    `prepare_store` gets the path of each store directory, and returns a context that outlasts the servers.
+    """
     with contextlib.ExitStack() as stack:
         directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="nats-bench-")))
         ports, mqtt_ports = ([reserve_address(stack) for _ in range(3)] for _ in range(2))
@@ -195,6 +198,8 @@ def start(binary, layout, jetstream="", environment=None):
         address = {"websocket": f"ws://{ports[0]}", "mqtt": ports[0]}.get(layout, clients[0])
         running = Servers(address, clients[-1], directory, environment, clients, monitors, mqtt_ports, [None] * len(texts))
         stack.callback(remove_assets, directory)
+        for number in range(len(texts)):
+            stack.enter_context(prepare_store(directory / str(number)))
         stack.callback(running.kill_all)
         for number, text in enumerate(texts):
             text += f'\nserver_name: n{number}\nlisten: "{clients[number]}"\nhttp: "{monitors[number]}"\n'
