@@ -119,8 +119,8 @@ fn the_search_for_a_source_passes_the_blocks_without_it() {
     let is_wanted = |header: &[u8]| memchr::memmem::find(header, b": B ").is_some();
     let read = rig.bytes_read_by(|rig| {
         let span = rig.store().previous_span_from_source(seq(MESSAGES), &is_wanted);
-        assert_eq!(span, Some((seq(91), seq(105))));
-        assert_eq!(rig.store().previous_span_from_source(seq(90), &is_wanted), None);
+        assert_eq!(span, Some((seq(86), seq(102))));
+        assert_eq!(rig.store().previous_span_from_source(seq(85), &is_wanted), None);
     });
     assert!(read < TWENTIETH, "{read} bytes");
 }
