@@ -24,7 +24,8 @@ impl Fanout {
         share: Share<'_>,
     ) -> bool {
         let Some(address) = address(message.routed_by()) else { return false };
-        let mut plain = matched.plain().iter();
+        // A leader may have unsubscribed between the match and the delivery.
+        let mut plain = matched.plain().iter().filter(|it| is_delivered || !it.is_closed());
         let misses_leader = match origin.kind {
             Kind::Client | Kind::Leaf => !plain.any(|it| it.subject().starts_with(address)),
             Kind::Router | Kind::Gateway => {
