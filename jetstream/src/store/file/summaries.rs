@@ -42,6 +42,8 @@ const BACKLOG_PAUSE_NANOS: i64 = 100_000_000;
 const ROOM_TO_KEEP: u64 = 128 << 20;
 /// With less free disk space, no summary is written. The margin keeps a removed summary away.
 const ROOM_TO_WRITE: u64 = ROOM_TO_KEEP + (64 << 20);
+/// How often an idle store checks the free disk space, which other streams may use up.
+const ROOM_CHECK_NANOS: i64 = 10_000_000_000;
 /// The summary of a smaller block frees too little to be removed.
 const MIN_YIELDING_BLOCK_BYTES: u64 = 1 << 20;
 /// The summaries that are removed with one fsync, and in one tick.
@@ -386,6 +388,15 @@ impl FileStore {
     /// Whether the disk has room for new summaries.
     pub(super) fn has_room_for_summaries(&self) -> bool {
         self.has_free_bytes(ROOM_TO_WRITE)
+    }
+
+    /// Returns the latest time for the next [`FileStore::yield_summaries`], if the store has
+    /// summaries to give up.
+    pub(super) fn next_room_check(&self) -> Option<i64> {
+        let can_yield = !self.is_log
+            && self.block_size >= MIN_YIELDING_BLOCK_BYTES
+            && !self.maintenance.summaries.on_disk.is_empty();
+        can_yield.then(|| self.now.saturating_add(ROOM_CHECK_NANOS))
     }
 
     /// Removes the oldest summaries while the disk is nearly full. No storage limit counts

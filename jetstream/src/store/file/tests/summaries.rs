@@ -621,6 +621,14 @@ fn summaries_leave_a_nearly_full_disk_to_messages() {
         }
         assert_eq!(rig.files(SUMMARY_SUFFIX).len(), summaries, "{mebibytes} MiB");
     }
+
+    // Other streams fill the disk while this store is idle.
+    rig.maintenance();
+    rig.disk.set_capacity(Some(100 << 20));
+    let due = rig.store().next_deadline().expect("a check of the free space");
+    rig.store().tick(due).unwrap();
+    assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 0);
+
     rig.kill_after_sync();
     assert_eq!(rig.sequences().len(), 13);
 }
