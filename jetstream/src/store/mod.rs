@@ -567,8 +567,9 @@ pub trait Store: Send {
     /// Removes a message permanently. Returns `false` if the message was already removed.
     fn remove(&mut self, sequence: StreamSequence) -> StoreResult<bool>;
 
-    /// Whether [`Store::flush`] would first wait for the syncs of a purge.
-    fn flush_waits(&self) -> bool;
+    /// Whether a purge needs a sync to survive a crash of the process. Meanwhile [`Store::flush`]
+    /// may wait for the disk.
+    fn has_unfinished_purge(&self) -> bool;
 
     /// Whether the next removal must first wait for the disk, as [`Store::prepare_removal`] does.
     fn removal_waits(&self) -> bool;

@@ -195,7 +195,7 @@ impl Stream {
             || config.resumes_from_last_message()
             || self.context.is_encrypted
             || self.failure.refusal().is_some()
-            || matches!(&self.store, StoreSlot::Free(store) if store.flush_waits()))
+            || matches!(&self.store, StoreSlot::Free(store) if store.has_unfinished_purge()))
         {
             return None;
         }

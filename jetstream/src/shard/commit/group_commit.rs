@@ -196,11 +196,11 @@ impl StreamEntry {
         let is_replicated = self.stream.is_replicated();
         let commit = self.stream.guarantees().commit;
         let is_durable = commit == Commit::Durable && !is_async && !is_replicated;
-        // A flush runs on the shard, so a job takes its place if the flush would wait for syncs.
-        let flush_waits = !is_replicated && self.stream.store().with(|store| store.flush_waits());
+        let is_purging =
+            !is_replicated && self.stream.store().with(|store| store.has_unfinished_purge());
         let is_awaited = self.responses.iter().any(|response| response.needs_sync(commit))
             || self.stream.has_unsaved_epochs();
-        let syncs = in_files && (is_durable || flush_waits || is_awaited);
+        let syncs = in_files && (is_durable || is_purging || is_awaited);
 
         if syncs && self.sync.job != SyncJob::None {
             // A periodic sync is under way. Its end starts another one if that is needed.

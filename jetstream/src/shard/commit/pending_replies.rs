@@ -326,16 +326,13 @@ impl StreamEntry {
         response._charge = Some(cx.replies.api_replies.charge(1));
         match awaited {
             SyncTarget::Stream | SyncTarget::Messages => {
-                let removes = awaited == SyncTarget::Messages;
-                if removes {
+                if awaited == SyncTarget::Messages {
                     response.jobs = JOBS_OF_REMOVAL;
                     response.removes = true;
                 }
-                // With a sync interval, a removal waits for its write, but not for any sync.
-                let waits_for_disk = self.stream.config().storage == StorageType::File
-                    && (response.needs_sync(self.stream.guarantees().commit)
-                        || self.stream.store().free().is_none_or(|store| !store.flush_waits()));
-                if waits_for_disk || self.subscriptions.is_changing() {
+                if self.stream.config().storage == StorageType::File
+                    || self.subscriptions.is_changing()
+                {
                     self.mark_dirty(cx);
                     return self.responses.push(response);
                 }

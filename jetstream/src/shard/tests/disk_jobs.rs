@@ -144,6 +144,38 @@ fn a_job_unlinks_the_files_of_dropped_blocks() {
 }
 
 #[test]
+fn a_confirmed_purge_survives_a_crash_although_the_stream_has_a_sync_interval() {
+    let requests = [("", 0), (r#"{"seq":4}"#, 4), (r#"{"seq":5}"#, 3), (r#"{"keep":1}"#, 1)];
+    for (request, left) in requests {
+        let mut watched = Watched::with(lazy_settings(Duration::from_secs(120)));
+        // Three messages fill a block.
+        watched.bench.create("S", r#","max_bytes":120000"#);
+        for _ in 0..7 {
+            assert!(watched.bench.stores("S", &"x".repeat(9_000)));
+        }
+
+        watched.ask("STREAM.PURGE.S", request);
+        let mut jobs = Vec::new();
+        let is_confirmed = (0..20).any(|_| {
+            if jobs.is_empty() {
+                let Bench { engine, world, now, .. } = &mut watched.bench;
+                engine.work(*now, world);
+                jobs.extend(watched.bench.start_commit());
+            } else {
+                watched.run(&jobs.remove(0));
+            }
+            watched.bench.got("answer").concat().contains(r#""success":true"#)
+        });
+        assert!(is_confirmed, "{request}");
+
+        let Watched { bench, disk, .. } = watched;
+        drop((bench, jobs));
+        let state = &Bench::on(disk).api("STREAM.INFO.S", "")["state"];
+        assert_eq!(state["messages"], left, "{request}");
+    }
+}
+
+#[test]
 fn requests_for_a_small_stream_sync_only_in_jobs() {
     let update = r#"{"name":"S","subjects":["S"],"description":"new"}"#;
     let requests: [(&[(&str, &str)], u64); 5] = [

@@ -117,7 +117,10 @@ impl FileStore {
         };
         let pass = self.reclaimer.next_pass(self.now).map(|(due, _)| due);
         let summary = self.next_summary().map(|(due, _)| due);
-        [self.cache.deadline(), index, pass, summary, self.next_room_check()].into_iter().flatten().min()
+        [self.cache.deadline(), index, pass, summary, self.next_room_check()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones it:

@@ -430,6 +430,7 @@ impl FileStore {
                 let (gone, size) = emptied.inspect_err(|_| self.report_many(messages, bytes))?;
                 messages += gone;
                 bytes += size;
+                self.syncs.record_purged_block();
             }
             position += 1;
         }

@@ -291,8 +291,8 @@ impl Store for FileStore {
         self.remove_message(sequence.get())
     }
 
-    fn flush_waits(&self) -> bool {
-        self.syncs.is_purging()
+    fn has_unfinished_purge(&self) -> bool {
+        self.syncs.has_unfinished_purge()
     }
 
     fn removal_waits(&self) -> bool {

@@ -38,6 +38,8 @@ struct InFlightSync {
     first_block: u32,
     /// Whether it ends by unlinking the index file and dropped blocks.
     unlinks: bool,
+    /// Whether a purge has dropped any of those blocks.
+    unlinks_purged: bool,
     /// How many of the oldest index files can no longer reappear after a crash once this sync is
     /// done.
     indexes_gone: usize,
@@ -80,6 +82,8 @@ pub(super) struct SyncOrder {
     dropped_unsynced: Vec<(Option<Arc<dyn DiskFile>>, PathBuf)>,
     /// A dropped block that is not unlinked yet holds displaced messages without tombstones.
     dropped_displaced: bool,
+    /// A file in `dropped` holds purged messages without tombstones.
+    dropped_purged: bool,
     /// The last message that is followed by dependent tombstones.
     last_displacing: u64,
     under_way: Option<InFlightSync>,
@@ -187,6 +191,17 @@ impl SyncOrder {
     /// Whether a crash could bring back a dropped block with displaced messages.
     pub(super) fn has_dropped_displaced(&self) -> bool {
         self.dropped_displaced
+    }
+
+    /// Records that a purge has emptied a block without writing tombstones.
+    pub(super) fn record_purged_block(&mut self) {
+        self.dropped_purged = true;
+    }
+
+    /// Whether a crash of the process would undo a purge, until the current or the next sync ends.
+    pub(super) fn has_unfinished_purge(&self) -> bool {
+        (self.dropped_purged && self.has_dropped())
+            || self.under_way.as_ref().is_some_and(|sync| sync.purges || sync.unlinks_purged)
     }
 
     /// Records that message `seq` has displaced others, which have dependent tombstones.
@@ -321,6 +336,7 @@ impl SyncOrder {
             last,
             first_block,
             unlinks,
+            unlinks_purged: std::mem::take(&mut self.dropped_purged),
             indexes_gone: if covers_directory { index.replaced() } else { 0 },
             changes_meta: std::mem::take(&mut self.meta_staged),
             purges: false,
@@ -347,6 +363,7 @@ impl SyncOrder {
             last,
             first_block: 0,
             unlinks: false,
+            unlinks_purged: false,
             indexes_gone: 0,
             changes_meta,
             purges: true,

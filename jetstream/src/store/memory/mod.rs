@@ -928,7 +928,7 @@ impl Store for MemoryStore {
         false
     }
 
-    fn flush_waits(&self) -> bool {
+    fn has_unfinished_purge(&self) -> bool {
         false
     }
 
