@@ -3,7 +3,7 @@ import { headers } from "@nats-io/nats-core";
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import net from "node:net";
-import { Server } from "./servers.mjs";
+import { Server, eventually } from "./servers.mjs";
 
 /** CONSOLE_SCALE=1 measures the search in a longer queue. */
 const QUEUED = process.env.CONSOLE_SCALE ? 200_000 : 50_000;
@@ -86,6 +86,8 @@ export default {
     await user.sees(/may not get the copy, so its dead letter stays/);
     await user.inspect("replay-all");
     await user.click("Cancel");
+    // A leader that has just fenced the update stores the copy first, and removes the copy at its next check.
+    await eventually(async () => assert.equal((await app.api("STREAM.INFO.MAIL")).state.messages, 0));
     await restart();
 
     await user.click("Replay all");
