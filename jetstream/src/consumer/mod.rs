@@ -615,6 +615,13 @@ impl Consumer {
         self.confirmations.is_waiting() && !self.store.is_writing() && !self.closed
     }
 
+    /// Takes the reply subjects of all acknowledgements that wait for a write. The caller must write
+    /// the current state before it confirms them.
+    pub(crate) fn take_confirmations(&mut self) -> Vec<Bytes> {
+        self.confirmations.start_write();
+        self.confirmations.end_write(true)
+    }
+
     /// Completes a write whose job has run, and confirms the acknowledgements that waited for it.
     ///
     /// # Errors

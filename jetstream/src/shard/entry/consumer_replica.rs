@@ -17,8 +17,8 @@ use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{
-    AssetId, ConsumerEntry, ConsumerId, GroupId, Handover, Host, Job, Level, ShardContext,
-    ShardEvent, StreamEntry,
+    AssetId, ConsumerEntry, ConsumerId, GroupId, Handover, Host, Job, Level, Outgoing,
+    ShardContext, ShardEvent, StreamEntry,
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
@@ -682,6 +682,7 @@ impl StreamEntry {
         }
 
         let responses = std::mem::take(&mut entry.responses);
+        let confirmations = entry.consumer.take_confirmations();
         let mut former = None;
         if !is_asleep {
             let consumer = &entry.consumer;
@@ -696,6 +697,11 @@ impl StreamEntry {
                 return responses.into_iter().for_each(|it| it.send(failed.as_deref(), cx.out));
             };
             entry.release(responses, failed.as_deref(), cx);
+            if saved.is_ok() {
+                for reply in confirmations {
+                    cx.out.send(&entry.account, entry.id.client(), Outgoing::answer(&reply, b""));
+                }
+            }
             entry.saving.keep_result(id, saved);
             cx.for_cluster.push(ShardEvent::Ready(entry.key()));
         });

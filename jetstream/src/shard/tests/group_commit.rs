@@ -230,3 +230,24 @@ fn an_acknowledgement_that_changes_nothing_is_confirmed_by_the_write_under_way()
     bench.finish(&write);
     assert_eq!((bench.got("first").len(), bench.got("second").len()), (1, 1));
 }
+
+#[test]
+fn a_consumer_that_gains_replicas_confirms_its_waiting_acknowledgements() {
+    let mut bench = Bench::new();
+    bench.create("S", "");
+    bench.consumer("S", "c", "");
+    bench.request("S", "one");
+    bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
+    let ack = bench.world.sent.last().map(|(_, reply, ..)| reply.clone()).expect("a delivery");
+    bench.publish_in("$G", &ack, "confirmed", "", "+ACK");
+
+    let id = bench.engine.consumer_to_reset("$G", b"$JS.API.CONSUMER.RESET.S.c").expect("it runs");
+    let converted = bench.engine.with_stream(id, bench.now, &mut bench.world, |it, cx| {
+        it.convert_consumer(id, true, || Ok(()), cx)
+    });
+    assert!(converted.expect("it runs").is_pending());
+    assert_eq!(bench.got("confirmed"), [""; 0]);
+
+    bench.settle();
+    assert_eq!(bench.got("confirmed"), [""]);
+}
