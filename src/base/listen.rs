@@ -97,17 +97,23 @@ pub(crate) fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr)
     } else {
         (bare, number)
             .to_socket_addrs()
-            .and_then(|mut addresses| {
+            .and_then(|addresses| {
                 let none = || io::Error::new(io::ErrorKind::NotFound, "no such host");
-                addresses.next().ok_or_else(none)
+                preferred_address(addresses).ok_or_else(none)
             })
             .map_err(Reason::Lookup)
-            .and_then(|first| open(first, false))
+            .and_then(|address| open(address, false))
     };
 
     let listener = result.map_err(failed)?;
     let address = listener.local_addr().map_err(|e| failed(Reason::System("", e)))?;
     Ok((listener, address))
+}
+
+/// Picks the first IPv4 address of a host name, or else the first address, as the Go server does.
+/// Resolvers list `::1` first for `localhost`, but many clients dial `127.0.0.1`.
+fn preferred_address(addresses: impl IntoIterator<Item = SocketAddr>) -> Option<SocketAddr> {
+    addresses.into_iter().min_by_key(SocketAddr::is_ipv6)
 }
 
 /// Opens the listener, or tells which step failed.
@@ -155,6 +161,14 @@ mod tests {
         let e = listen("not a host", Port::RANDOM).unwrap_err();
         assert!(e.to_string().starts_with("listen tcp: lookup not a host: "), "{e}");
         assert_eq!(e.address(), "not a host:0");
+    }
+
+    #[test]
+    fn a_host_name_with_both_families_listens_on_its_first_ipv4_address() {
+        let [ipv6, first, second] = ["[::1]:1", "127.0.0.2:1", "127.0.0.1:1"]
+            .map(|text| text.parse::<SocketAddr>().unwrap());
+        assert_eq!(preferred_address([ipv6, first, second]), Some(first));
+        assert_eq!(preferred_address([ipv6]), Some(ipv6));
     }
 
     #[test]
