@@ -354,6 +354,30 @@ fn nobody_but_the_server_asks_the_service() {
 }
 
 #[test]
+fn a_user_in_the_account_of_the_service_sees_no_other_login() {
+    let issuer = KeyPair::new_account();
+    let server = server(&issuer, "");
+    let mut service = Service::new(&server, issuer, AUTH);
+    let mut admit = || {
+        let mut user = login(&server, r#""user":"ann","pass":"secret""#);
+        let requested = service.next();
+        service.grant(&requested, |claims| claims.base.audience = "AUTH".to_owned());
+        user.until_pong();
+        user.reply_to_pings();
+        user
+    };
+    let mut observer = admit();
+    observer.send("SUB $SYS.*.USER.* 1\r\nSUB *._INBOX.> 2\r\n");
+    observer.expect_nothing();
+    let _other = admit();
+    observer.expect_nothing();
+
+    observer.send("SUB $SYS.REQ.USER.AUTH 3\r\nPUB $SYS._INBOX.a.b 0\r\n\r\n");
+    observer.expect_error("Permissions Violation for Subscription to \"$SYS.REQ.USER.AUTH\"");
+    observer.expect_error("Permissions Violation for Publish to \"$SYS._INBOX.a.b\"");
+}
+
+#[test]
 fn a_service_that_does_not_answer_in_time_lets_nobody_in() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");

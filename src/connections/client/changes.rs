@@ -134,7 +134,8 @@ impl Client {
     /// Applies the account's current default permissions to a user that has none of its own.
     fn renew_default_permissions(&mut self, io: &mut Io<'_>, user: &User, trust: &Trust) {
         let by_default = user.token.as_ref().is_some_and(|token| token.default_permissions);
-        let permissions = trust.default_permissions.as_ref();
+        let defaults = callout::default_permissions(user, trust);
+        let permissions = defaults.as_ref();
         let same = match (&self.permissions, permissions) {
             (Some(check), Some(permissions)) => Arc::ptr_eq(&check.permissions, permissions),
             (None, None) => true,

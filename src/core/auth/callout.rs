@@ -1,10 +1,12 @@
 //! Which connections are delegated to an authorization service.
 
+use super::permissions::Permissions;
 use super::{ConnectOptions, User};
 use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::{AuthCallout, ConnectionType};
 use crate::base::jwt::account::ExternalAuthorization;
 use crate::core::account::Account;
+use crate::core::account::trust::Trust;
 use crate::core::peers::ClientShared;
 use crate::core::server::ServerCore;
 use std::sync::Arc;
@@ -104,6 +106,29 @@ pub enum Outcome {
 
 /// Where requests are published.
 pub(crate) const SUBJECT: &str = jetstream::reserved::AUTH_CALLOUT;
+/// Where the service responds.
+const RESPONSES: &str = "$SYS._INBOX.>";
+
+/// Returns the permissions of a user whom a service admits to the service's own account. The
+/// requests carry the credentials of other users, and a forged response would refuse their logins.
+pub(crate) fn hide_callouts(permissions: Option<&Permissions>) -> Arc<Permissions> {
+    let mut own = match permissions {
+        Some(permissions) => permissions.clone(),
+        None => Permissions::compile(&Default::default()).0,
+    };
+    own.hide(SUBJECT);
+    own.hide(RESPONSES);
+    Arc::new(own)
+}
+
+/// Returns the account's default permissions as they apply to `user`; see [`hide_callouts`].
+pub(crate) fn default_permissions(user: &User, trust: &Trust) -> Option<Arc<Permissions>> {
+    if trust.external.as_ref().is_some_and(|external| !external.auth_users.contains(&user.name)) {
+        Some(hide_callouts(trust.default_permissions.as_deref()))
+    } else {
+        trust.default_permissions.clone()
+    }
+}
 
 /// Asks authorization services about connections.
 pub trait Callouts: Send + Sync {

@@ -105,8 +105,11 @@ fn queue_matches(queue: &[u8], entry: &[u8]) -> bool {
 pub struct Permissions {
     publish_allow: Option<Entries>,
     publish_deny: Option<Entries>,
-    /// Literal subjects that the server denies besides `publish_deny`.
+    /// Subjects that the server denies besides `publish_deny`.
     added_denials: Vec<&'static str>,
+    /// Subjects that the server denies besides `subscribe_deny`. They do not restrict the reading
+    /// of streams.
+    hidden: Vec<&'static str>,
     subscribe_allow: Option<Entries>,
     subscribe_deny: Option<Entries>,
     /// The subjects of `subscribe_deny`, for finding subscriptions that overlap them.
@@ -151,6 +154,7 @@ impl Permissions {
             publish_allow: None,
             publish_deny: None,
             added_denials: Vec::new(),
+            hidden: Vec::new(),
             subscribe_allow: None,
             subscribe_deny: None,
             denied_subjects: List::default(),
@@ -167,10 +171,19 @@ impl Permissions {
         (permissions, errors)
     }
 
-    /// Also denies publishing to a literal subject. Compiling the lists again could take long.
+    /// Also denies publishing to a subject. Compiling the lists again could take long.
     pub(crate) fn deny_publish(&mut self, subject: &'static str) {
-        self.added_denials.push(subject);
-        self.configured.publish.get_or_insert_default().deny.push(subject.to_owned());
+        if !self.added_denials.contains(&subject) {
+            self.added_denials.push(subject);
+            self.configured.publish.get_or_insert_default().deny.push(subject.to_owned());
+        }
+    }
+
+    /// Also denies both publishing and subscribing to a subject.
+    pub(crate) fn hide(&mut self, subject: &'static str) {
+        self.deny_publish(subject);
+        self.hidden.push(subject);
+        self.configured.subscribe.get_or_insert_default().deny.push(subject.to_owned());
     }
 
     /// Compiles the permissions of a JWT, which a tenant writes. If a list exceeds a limit, they
@@ -267,7 +280,7 @@ impl Permissions {
     pub fn may_publish(&self, subject: &[u8]) -> bool {
         self.publish_allow.as_ref().is_none_or(|allow| allow.has_plain(subject))
             && self.publish_deny.as_ref().is_none_or(|deny| !deny.has_plain(subject))
-            && self.added_denials.iter().all(|denied| denied.as_bytes() != subject)
+            && !self.added_denials.iter().any(|denied| is_subset_match(subject, denied.as_bytes()))
     }
 
     /// Whether a client may subscribe to a subject, as a member of `queue` unless that is empty.
@@ -320,13 +333,15 @@ impl Permissions {
     /// asked of subscriptions, and of messages on their way to one.
     pub fn denies(&self, subject: &[u8], queue: &[u8]) -> bool {
         self.subscribe_deny.as_ref().is_some_and(|deny| deny.deny(subject, queue))
+            || self.hidden.iter().any(|hidden| is_subset_match(subject, hidden.as_bytes()))
     }
 
     /// Whether a subscription that was accepted can still match denied messages, or it would take
     /// long to rule that out.
     pub fn reaches_denied(&self, subject: &[u8], has_queue: bool) -> bool {
         (has_queue || subject_has_wildcard(subject))
-            && self.denied_subjects.may_overlap(subject, MAX_STEPS, |_| true)
+            && (self.denied_subjects.may_overlap(subject, MAX_STEPS, |_| true)
+                || self.hidden.iter().any(|hidden| subjects_overlap(hidden.as_bytes(), subject)))
     }
 
     /// The limits for publishing to the reply subjects of received messages.

@@ -13,6 +13,7 @@ use crate::base::jwt::{
 use crate::core::account::Account;
 use crate::core::account::trust::Trust;
 use crate::core::auth::User;
+use crate::core::auth::callout::hide_callouts;
 use crate::core::auth::jwt_user::{connection_types, user_of};
 use jiff::Timestamp;
 use std::net::IpAddr;
@@ -303,7 +304,12 @@ pub(crate) fn place(
 
     let none = Trust::default();
     let trust = trust.as_deref().unwrap_or(&none);
-    user_of(claims, account, trust, scope, now.as_second(), range).map_err(Refusal::because)
+    let mut user =
+        user_of(claims, account, trust, scope, now.as_second(), range).map_err(Refusal::because)?;
+    if user.account.name == requested || trust.external.is_some() {
+        user.permissions = Some(hide_callouts(user.permissions.as_deref()));
+    }
+    Ok(user)
 }
 
 #[cfg(test)]

@@ -381,7 +381,7 @@ fn the_service_sees_the_signature_of_a_user_with_a_key() {
     wire.reply_to_pings();
     let info = user_info(&mut wire);
     assert_eq!((&info["user"], &info["account"]), (&id.into(), &"$G".into()), "{info}");
-    let denied = serde_json::json!(["$SYS.REQ.USER.AUTH"]);
+    let denied = serde_json::json!(["$SYS.REQ.USER.AUTH", "$SYS._INBOX.>"]);
     assert_eq!(info["permissions"]["publish"]["deny"], denied, "{info}");
 }
 

@@ -4,6 +4,7 @@
 use super::Leaf;
 use crate::base::closed::ClosedState;
 use crate::connections::links::route::manager::thresholds;
+use crate::core::auth::callout;
 use crate::core::auth::permissions::Permissions;
 use crate::core::peers::filter;
 use cluster::links::compression::{AfterReload, Mode, after_reload};
@@ -70,7 +71,7 @@ impl Leaf {
         let Some(user) = self.login.user() else { return false };
         let Some(trust) = user.account.trust() else { return false };
         user.token.as_ref().is_some_and(|token| token.default_permissions)
-            && !self.has_permissions(trust.default_permissions.as_deref())
+            && !self.has_permissions(callout::default_permissions(user, &trust).as_deref())
     }
 
     fn change_compression(&mut self, io: &mut Io<'_>) {
