@@ -244,7 +244,17 @@ impl Connection {
 
     /// Runs `act` on the client, then applies the consequences for MQTT.
     pub fn with_client(&mut self, io: &mut Io<'_>, act: impl FnOnce(&mut Client, &mut Io<'_>)) {
+        let subscriptions = self.shared().subscription_count();
         act(&mut self.client, io);
+
+        // New permissions end only the live subscription of a filter, and its consumers would keep
+        // delivering. When the device returns, its session is restored without that filter.
+        if self.has_consumers
+            && self.client.login_state() == LoginState::LoggedIn
+            && self.shared().subscription_count() < subscriptions
+        {
+            self.client.close(io, ClosedState::AuthenticationViolation);
+        }
         self.follow(io);
     }
 

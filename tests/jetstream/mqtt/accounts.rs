@@ -108,6 +108,32 @@ fn retained_messages_go_when_their_users_may_not_publish_any_more() {
 }
 
 #[test]
+fn a_withdrawn_permission_ends_deliveries_with_qos_1() {
+    let config = |allowed: &str| {
+        format!(
+            "authorization {{ users: [{{ user: writer, password: p }}\n\
+             {{ user: reader, password: p, permissions: {{ subscribe: [{allowed}] }} }}] }}"
+        )
+    };
+    let server = start("", &config("a, b"));
+    let hello = Hello::new("affected").user("reader", "p");
+    let mut affected = Device::connect(&server, &hello);
+    assert_eq!(affected.subscribe(&[("a", 1), ("b", 1)]), [1, 1]);
+    let mut bystander = connect(&server, "bystander", "reader");
+    assert_eq!(bystander.subscribe(&[("a", 1)]), [1]);
+
+    server.reload(&super::config("", &config("a"))).expect("reloads");
+    affected.expect_end();
+    let mut writer = connect(&server, "writer", "writer");
+    writer.publish("b", 1, false, "withdrawn");
+    writer.publish("a", 1, false, "allowed");
+    for mut device in [bystander, Device::connect(&server, &hello)] {
+        assert_eq!(device.message().brief(), ("a", "allowed", 1));
+        device.expect_nothing();
+    }
+}
+
+#[test]
 fn streams_of_other_accounts_reach_devices_live() {
     let server = start(
         "",
