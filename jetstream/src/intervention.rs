@@ -69,6 +69,12 @@ interventions! {
          import covers",
         "import those subjects too";
 
+    /// JetStream reads the subject of a rollup, a direct get or a consumer's creation as a filter.
+    UncoveredWildcard = "uncovered_wildcard",
+        "A message was not passed on through an import, because its subject has > where the import \
+         has *",
+        "use * in the subject, or > in the export and the import";
+
     /// A message crossed more accounts than one publish may.
     ImportDepth = "import_depth",
         "A message was not delivered to all accounts, because imports lead it through too many",

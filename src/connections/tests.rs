@@ -334,6 +334,26 @@ fn no_answer_reaches_the_api_under_any_name() {
 }
 
 #[test]
+fn an_import_of_one_token_carries_no_full_wildcard() {
+    let mut rig = Rig::new(
+        r#"accounts {
+            V { users: [{ user: v, password: p }], exports: [{ service: "one.*" }, { service: "all.>" }] }
+            A { users: [{ user: a, password: p }]
+                imports: [{ service: { account: V, subject: "one.*" }, to: "my.*" }
+                          { service: { account: V, subject: "all.>" } }] }
+        }"#,
+    );
+    let exporter = rig.connect(Listener::Client, "CONNECT {\"user\":\"v\",\"pass\":\"p\"}\r\n");
+    let importer = rig.connect(Listener::Client, "CONNECT {\"user\":\"a\",\"pass\":\"p\"}\r\n");
+    rig.ask(exporter, "SUB one.> 1\r\nSUB all.> 2\r\n");
+
+    for (subject, passes) in [("my.*", true), ("my.a>", true), ("my.>", false), ("all.>", true)] {
+        rig.ask(importer, &format!("PUB {subject} 0\r\n\r\n"));
+        assert_eq!(rig.ask(exporter, "").contains("MSG "), passes, "{subject}");
+    }
+}
+
+#[test]
 fn a_leafnode_that_is_a_user_cannot_ask_the_authorization_service() {
     let issuer = nkeys::KeyPair::new_account().public_key();
     for (own_login, may) in [("", false), ("authorization { user: a, password: p }", true)] {

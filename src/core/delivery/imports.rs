@@ -18,6 +18,7 @@ use crate::core::peers::ClientInfo;
 use crate::core::peers::mqtt::{IMPORTED, MESSAGES_PREFIX, published};
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
+use ::sublist::subject::is_subset_match;
 use eventloop::Stager;
 use jetstream::admission::{Cause, Via, is_inbox};
 use jetstream::consumer::subjects::is_pull;
@@ -198,6 +199,10 @@ impl Fanout {
         let Some(importer) = import.importer() else { return false };
         let exporter = &import.exporter;
         let target = import.target(message.routed_by());
+        if is_wider_than(&target, &import.to) {
+            exporter.intervene(Intervention::UncoveredWildcard, &target);
+            return false;
+        }
         let subject = self.mapped(exporter, &target).unwrap_or(target);
 
         let is_chained = !self.hops.is_empty();
@@ -631,6 +636,10 @@ pub(super) fn through_stream_import<'a, 'o>(
         shadow.importer.intervene(Intervention::ReservedSubject, subject);
         return None;
     }
+    if !is_client && is_wider_than(message.routed_by(), &shadow.import.from) {
+        shadow.importer.intervene(Intervention::UncoveredWildcard, subject);
+        return None;
+    }
     if shadow.import.withholds(subject, &shadow.parent) {
         shadow.importer.intervene(Intervention::ImportedCommand, subject);
         return None;
@@ -646,6 +655,12 @@ pub(super) fn through_stream_import<'a, 'o>(
     let shows_forbidden = origin.shows_forbidden
         || message.exceeds_stream_imports(&shadow.import.exporter, &shadow.importer);
     Some((Origin { cause, via: Via::StreamImport, shows_forbidden, ..*origin }, message))
+}
+
+/// Whether a subject that matches `imported` covers further subjects if JetStream reads it as a
+/// filter. In a publish, `>` is an ordinary token, which `*` matches.
+fn is_wider_than(subject: &[u8], imported: &[u8]) -> bool {
+    subject.contains(&b'>') && !is_subset_match(subject, imported)
 }
 
 /// The effect of tracing on a request to another account.
