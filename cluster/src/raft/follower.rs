@@ -63,7 +63,8 @@ struct CatchUp {
     reached: Index,
     /// Bytes received since the request.
     received: usize,
-    /// When the catch-up last made progress.
+    requested_at: Time,
+    /// When the catch-up last made progress, or when its first entry can arrive.
     progress: Time,
     /// See [`Raft::record_transfers`].
     others_progress: Time,
@@ -145,10 +146,23 @@ impl Follower {
 }
 
 impl CatchUp {
-    /// When the catch-up counts as stalled. A Go leader stops after one window and waits for a new
-    /// request.
+    /// Whether a Go leader has sent one window, after which it may wait for a new request.
+    fn has_full_window(&self, parameters: &Parameters) -> bool {
+        self.received > parameters.catch_up_window && !self.is_continuous
+    }
+
+    /// Returns how long the reply to the next request may queue behind entries of this request. A
+    /// Go leader may have sent a second window, which takes as long as the first.
+    fn time_in_transit(&self, parameters: &Parameters) -> Time {
+        if !self.has_full_window(parameters) {
+            return Time::ZERO;
+        }
+        self.progress.saturating_sub(self.requested_at).min(parameters.catch_up_turn)
+    }
+
+    /// When the catch-up counts as stalled.
     fn stalled_at(&self, parameters: &Parameters) -> Time {
-        if self.received > parameters.catch_up_window && !self.is_continuous {
+        if self.has_full_window(parameters) {
             return self.progress + parameters.reorder_wait;
         }
         // A new request would discard the entries that are on their way.
@@ -491,6 +505,8 @@ impl Raft {
         let Some(leader) = &follower.leader else { return };
         let to = leader.reply.clone();
 
+        let previous = follower.catch_up.as_ref();
+        let in_transit = previous.map_or(Time::ZERO, |it| it.time_in_transit(&self.parameters));
         follower.stop_catch_up(effects);
         let inbox = inbox("$NRG.CR.", &mut self.random);
         effects.events.push(Event::Subscribe(inbox.clone()));
@@ -499,7 +515,8 @@ impl Raft {
             target,
             reached: last.index,
             received: 0,
-            progress: now,
+            requested_at: now,
+            progress: now + in_transit,
             others_progress: Time::ZERO,
             is_continuous: false,
         });

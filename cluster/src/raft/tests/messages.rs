@@ -210,6 +210,30 @@ fn a_follower_asks_for_what_it_missed_and_is_current_when_it_has_it() {
 }
 
 #[test]
+fn a_request_after_a_slow_window_waits_for_the_entries_in_transit() {
+    let mut group = member();
+    let requests_within = |group: &mut Group, seconds: u32| {
+        for _ in 0..seconds {
+            hear(group, heartbeat(B, 1, (1, 100), 0), None);
+            group.run(Duration::from_secs(1));
+        }
+        Vec::from_iter(responses(group).into_iter().filter_map(|(_, inbox)| inbox))
+    };
+
+    // The window of 2 MiB takes four seconds.
+    let mut inboxes = Vec::new();
+    for index in 0..4 {
+        inboxes.extend(requests_within(&mut group, 1));
+        let large = vec![Entry { kind: EntryKind::Normal, data: vec![0; 512 << 10].into() }];
+        hear(&mut group, entry(B, 1, (index.min(1), index), large), inboxes.first().cloned());
+    }
+    assert_eq!((inboxes.len(), last(&group)), (1, Position::new(1, 4)));
+
+    assert_eq!(requests_within(&mut group, 5).len(), 1);
+    assert_eq!(requests_within(&mut group, 2).len(), 1, "a lost request is still repeated");
+}
+
+#[test]
 fn a_vote_in_a_later_term_ends_a_catch_up() {
     let mut group = member();
     hear(&mut group, heartbeat(B, 1, (1, 2), 0), None);
