@@ -61,6 +61,24 @@ fn push(cluster: &Cluster, realm: &Realm, tenant: &Tenant) {
 }
 
 #[test]
+fn the_first_request_of_an_account_waits_until_other_servers_have_loaded_the_account() {
+    let new_tenant = || with_tiers(limits(2_000, 1, 1), limits(2_000, 1, 1));
+    let (realm, first) = (Realm::new(), new_tenant());
+    let mut cluster = Cluster::plan(Layout::of(3).signed(&realm, &first));
+    start_with_directories(&mut cluster, &realm, &first);
+
+    // The client's subscription makes the meta leader load the account just as the request arrives.
+    for n in 0..30_usize {
+        let tenant = new_tenant();
+        push(&cluster, &realm, &tenant);
+        let token = tenant.user_with(|claims| claims.user.bearer_token = true).jwt;
+        let mut client = Client::connect_with(cluster[n % 3].address(), json!({ "jwt": token }));
+        let response = client.api("INFO", Value::Null);
+        assert_eq!(error_code(&response), 0, "account {n}: {response}");
+    }
+}
+
+#[test]
 fn each_tier_limits_and_counts_its_streams_consumers_and_bytes() {
     let tenant = with_tiers(limits(2_000, 2, 2), limits(2_000, 1, 3));
     let cluster = Cluster::start_with(Layout::of(3).signed(&Realm::new(), &tenant));

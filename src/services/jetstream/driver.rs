@@ -30,6 +30,7 @@ use jetstream::shard::{
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 use sublist::Subscription as _;
 
@@ -541,10 +542,14 @@ impl Host for Driver<'_> {
 
     fn load_account(&mut self, account: &str) -> bool {
         let server = self.publisher.server();
+        // The first claims of an account take effect before the engine learns of them.
+        let is_awaited = |found: Arc<Account>| {
+            found.trust().is_none() || found.is_opening.load(Ordering::Relaxed)
+        };
         // The account loader tells the engine what the claims allow; the log says if there are
         // none.
         nkey::is_public(KeyType::Account, account)
-            && server.account(account).is_none_or(|found| found.trust().is_none())
+            && server.account(account).is_none_or(is_awaited)
             && server.fetch_account_then(account.to_owned(), Box::new(|_| {}))
     }
 
