@@ -2,11 +2,12 @@
 
 use crate::base::advertise::join_host_port;
 use crate::base::config::options::listen::Port;
+use crate::base::lookup::lookup;
 use crate::base::process::errno::{error_text, lookup_error_text};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
 /// Connections that may wait to be accepted; the kernel limits it further.
 const BACKLOG: i32 = 4096;
@@ -95,8 +96,7 @@ pub(crate) fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr)
             // A system without IPv6 still has the other family.
             .or_else(|_| open(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), number), false))
     } else {
-        (bare, number)
-            .to_socket_addrs()
+        lookup(&host_port(bare, number))
             .and_then(|addresses| {
                 let none = || io::Error::new(io::ErrorKind::NotFound, "no such host");
                 preferred_address(addresses).ok_or_else(none)

@@ -15,6 +15,7 @@ pub mod identity;
 pub mod info;
 pub mod jwt;
 pub(crate) mod listen;
+pub(crate) mod lookup;
 pub mod nkey;
 pub mod ocsp;
 pub mod oidc;

@@ -7,13 +7,15 @@
 use super::body::{Body, BodyError};
 use super::head::{Headers, head_len};
 use crate::base::config::url::Url;
+use crate::base::listen::host_port;
+use crate::base::lookup::lookup;
 use crate::base::process::errno::error_text;
 use data_encoding::BASE64;
 use eventloop::rustls::pki_types::ServerName;
 use eventloop::rustls::{ClientConfig, ClientConnection, StreamOwned};
 use flate2::read::MultiGzDecoder;
 use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -196,7 +198,7 @@ fn send_to(
 
     let mut last_error = io::Error::other("no address");
     let mut connected = None;
-    for socket_address in (host, port).to_socket_addrs()? {
+    for socket_address in lookup(&host_port(host, port))? {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             return Err(HttpError::Io(io::ErrorKind::TimedOut.into()));

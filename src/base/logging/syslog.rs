@@ -10,7 +10,7 @@
 //! configured.
 
 use std::io::{self, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
@@ -19,6 +19,7 @@ use jiff::tz::TimeZone;
 
 use super::line::Level;
 use crate::base::config;
+use crate::base::lookup::lookup;
 use crate::base::process::errno::error_text;
 use parser::compat::quote::quoted;
 
@@ -329,7 +330,7 @@ fn resolve(network: &str, host_port: &str) -> Result<Vec<SocketAddr>, String> {
     let Some((host, _)) = host_port.rsplit_once(':').filter(|_| !host_port.ends_with(']')) else {
         return Err(format!("dial {network}: address {host_port}: missing port in address"));
     };
-    let addresses = host_port.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
+    let addresses = lookup(host_port).unwrap_or_default();
     if addresses.is_empty() {
         return Err(format!("dial {network}: lookup {host}: no such host"));
     }

@@ -143,7 +143,11 @@ const KNOWN: &[(i32, &str)] = &[
 pub(crate) fn lookup_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.rsplit(": ").next().unwrap_or_default();
-    if text == "Name or service not known" { "no such host".to_owned() } else { text.to_owned() }
+    if crate::base::lookup::is_not_found(error) {
+        "no such host".to_owned()
+    } else {
+        text.to_owned()
+    }
 }
 
 #[cfg(test)]

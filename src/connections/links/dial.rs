@@ -3,13 +3,14 @@
 use crate::base::advertise::parse_host_port;
 use crate::base::config::options::Options;
 use crate::base::config::url::{AddressError, Url, split_host_port};
+use crate::base::lookup::lookup;
 use crate::base::process::errno::lookup_error_text;
 use crate::base::process::host::interface_addresses;
 use crate::connections::server::ServerConnections;
 use crate::connections::worker::{ConnectionOrigin, ReactorMessage};
 use cluster::links::Endpoint;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// The default connect timeout.
@@ -54,10 +55,8 @@ pub(crate) fn resolve(
     is_own: impl Fn(&SocketAddr) -> bool,
 ) -> Result<Vec<SocketAddr>, DialError> {
     let (host, _) = split_host_port(address)?;
-    let looked_up = address.to_socket_addrs();
-    let found = looked_up
+    let mut found = lookup(address)
         .map_err(|e| DialError::Lookup { host: host.to_owned(), reason: lookup_error_text(&e) })?;
-    let mut found: Vec<SocketAddr> = found.collect();
     if host.parse::<IpAddr>().is_err() {
         found.retain(|address| !is_own(address));
         if found.is_empty() {
