@@ -330,6 +330,10 @@ fn resolve(network: &str, host_port: &str) -> Result<Vec<SocketAddr>, String> {
     let Some((host, _)) = host_port.rsplit_once(':').filter(|_| !host_port.ends_with(']')) else {
         return Err(format!("dial {network}: address {host_port}: missing port in address"));
     };
+    if host.is_empty() {
+        // As in the Go server, `udp://:514` means this machine.
+        return resolve(network, &format!("127.0.0.1{host_port}"));
+    }
     let addresses = lookup(host_port).unwrap_or_default();
     if addresses.is_empty() {
         return Err(format!("dial {network}: lookup {host}: no such host"));
@@ -355,6 +359,11 @@ mod tests {
         let address = peer.local_addr().expect("bound");
         let syslog = Syslog::remote(&format!("udp://{address}"), tag).expect("connected");
         (peer, syslog)
+    }
+
+    #[test]
+    fn an_address_without_a_host_is_this_machine() {
+        assert_eq!(resolve("udp", ":514"), Ok(vec![SocketAddr::from(([127, 0, 0, 1], 514))]));
     }
 
     fn receive(peer: &UdpSocket) -> String {
