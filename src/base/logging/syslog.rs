@@ -6,8 +6,9 @@
 //!
 //! A daemon that went away is reconnected and the line sent again, once. So that a dead or
 //! stalled peer cannot stop a reactor, writes and reconnects time out, and after one that did
-//! nothing is sent for a while; lines in between are lost. Names are resolved when the log is
-//! configured.
+//! nothing is sent for a while; lines in between are lost. A host name is resolved for each
+//! connection, because a daemon can return at another address; that wait has only the resolver's
+//! timeout.
 
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -131,8 +132,8 @@ impl Socket {
 enum Daemon {
     Local,
     Unix(PathBuf),
-    Udp(Vec<SocketAddr>),
-    Tcp(Vec<SocketAddr>),
+    Udp(String),
+    Tcp(String),
 }
 
 /// A connection to a syslog daemon.
@@ -170,8 +171,8 @@ impl Syslog {
         let failed = |reason: String| format!("error connecting to syslog: {}", quoted(&reason));
         let peer = match address {
             RemoteAddress::Unix(path) => Daemon::Unix(path),
-            RemoteAddress::Udp(host) => Daemon::Udp(resolve("udp", &host).map_err(failed)?),
-            RemoteAddress::Tcp(host) => Daemon::Tcp(resolve("tcp", &host).map_err(failed)?),
+            RemoteAddress::Udp(host) => Daemon::Udp(host),
+            RemoteAddress::Tcp(host) => Daemon::Tcp(host),
         };
         let socket = connect(&peer, FIRST_CONNECT_TIMEOUT).map_err(failed)?;
         Ok(Self::new(peer, socket, FACILITY_KERNEL, tag))
@@ -302,10 +303,10 @@ fn connect(peer: &Daemon, timeout: Duration) -> Result<Socket, String> {
         Daemon::Unix(path) => {
             connect_unix_stream(path).map_err(|error| describe("unix", &path.display(), &error))
         }
-        Daemon::Udp(addresses) => first_that_connects(addresses, connect_udp)
+        Daemon::Udp(host) => first_that_connects(&resolve("udp", host)?, connect_udp)
             .map_err(|(address, error)| describe("udp", &address, &error)),
-        Daemon::Tcp(addresses) => {
-            first_that_connects(addresses, |address| connect_tcp(address, timeout))
+        Daemon::Tcp(host) => {
+            first_that_connects(&resolve("tcp", host)?, |address| connect_tcp(address, timeout))
                 .map_err(|(address, error)| describe("tcp", &address, &error))
         }
     }
@@ -524,6 +525,14 @@ mod tests {
         let mut text = String::new();
         io::Read::read_to_string(&mut accepted, &mut text).expect("read");
         assert!(text.ends_with("]: back\n"), "{text}");
+    }
+
+    #[test]
+    fn a_connection_resolves_the_host_name() {
+        let daemon = std::net::TcpListener::bind("127.0.0.1:0").expect("a loopback port");
+        let port = daemon.local_addr().expect("bound").port();
+        let peer = Daemon::Tcp(format!("localhost:{port}"));
+        assert!(connect(&peer, FIRST_CONNECT_TIMEOUT).is_ok());
     }
 
     #[test]
