@@ -218,6 +218,8 @@ impl SyncOrder {
     pub(super) fn take_early(&mut self) -> Vec<PathBuf> {
         assert!(self.can_unlink_early(), "the displacing messages must be durable first");
         assert!(self.under_way.is_none(), "blocks that were dropped earlier go first");
+        // An unlinked file keeps its space until it is closed.
+        self.dropped_unsynced.clear();
         std::mem::take(&mut self.dropped)
     }
 
@@ -237,6 +239,7 @@ impl SyncOrder {
     /// Forgets the dropped files, which a purge removes by itself.
     pub(super) fn forget_dropped(&mut self) {
         self.dropped.clear();
+        self.dropped_unsynced.clear();
     }
 
     /// Forgets all blocks, which a purge or a reset removes by itself.

@@ -155,6 +155,18 @@ fn compaction_of_a_full_disk_is_durable_with_the_next_sync() {
     assert_eq!(rig.sequences(), [34, 35, 36, 37, 38, 39, 40]);
 }
 
+/// Unlike the simulated disk, a file system frees an unlinked file only when the file is closed.
+#[test]
+fn unsynced_blocks_are_closed_when_they_are_unlinked_to_make_room() {
+    let mut rig = Rig::small(250, |_| {});
+    rig.put_many("foo", 40);
+    assert_eq!(rig.store().compact(seq(34)), Ok(33));
+    assert_eq!(rig.store().unlink_early(), Ok(true));
+    let blocks = rig.store().blocks.len();
+    assert!(rig.disk.open_files() <= blocks);
+    assert_eq!(rig.store().sync(), Ok(seq(40)));
+}
+
 #[test]
 fn full_disk_can_be_truncated_to_a_message() {
     let mut rig = Rig::small(250, |_| {});
