@@ -245,3 +245,29 @@ fn what_crosses_accounts_counts_where_it_is_delivered() {
     let varz = server.monitor("/varz");
     assert_eq!((&varz["out_msgs"], &varz["out_bytes"]), (&json!(3), &json!(size + 5)));
 }
+
+#[test]
+fn a_streamed_response_ends_with_its_import() {
+    let config = |imports: &str| {
+        format!(
+            "accounts {{ A {{ exports = [ {{service: foo, response_type: stream}} ], \
+             users = [ {{user: a, password: p}} ] }}, \
+             B {{ imports = [ {imports} ], users = [ {{user: b, password: p}} ] }} }}"
+        )
+    };
+    let import = "{service: {account: A, subject: foo}}";
+    let server = Server::start(&config(import));
+    let (mut service, mut requester) = (user(&server, "a"), user(&server, "b"));
+    service.send("SUB foo 1\r\n");
+    service.expect_nothing();
+    requester.send("SUB inbox 1\r\nPUB foo inbox 0\r\n\r\n");
+    let (line, _) = service.message();
+    let reply = line.split(' ').nth(3).expect("a reply subject");
+
+    for (imports, arrives) in [(import, true), ("", false)] {
+        server.reload(&config(imports)).expect("reloads");
+        service.send(format!("PUB {reply} 4\r\npart\r\n"));
+        service.expect_nothing();
+        assert_eq!(requester.sync().iter().any(|it| it == "part"), arrives, "{imports}");
+    }
+}

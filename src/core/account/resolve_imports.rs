@@ -19,7 +19,7 @@ use ::sublist::subject::{
 use ::sublist::transform::transform_untokenize;
 use parser::compat::quote::{quote, quote_bytes};
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -387,6 +387,29 @@ fn link_services(
             old.close();
             // It was inserted when it was created, and nothing else removes it.
             account.unsubscribe(old);
+        }
+    }
+    end_withdrawn_responses(account, &before);
+}
+
+/// Ends the multi-part responses of each exporter from which `account` has lost an import. A
+/// response does not record its import, so those of the exporter's other services end too.
+fn end_withdrawn_responses(account: &Account, before: &[Arc<Subscription>]) {
+    let current = account.service_imports();
+    let remaining: HashSet<(u32, &[u8])> = current
+        .iter()
+        .filter_map(service_of)
+        .map(|it| (it.exporter.id, it.to.as_slice()))
+        .collect();
+
+    let mut visited = HashSet::new();
+    for old in before.iter().filter_map(service_of) {
+        if !old.automatic
+            && !remaining.contains(&(old.exporter.id, old.to.as_slice()))
+            && visited.insert(old.exporter.id)
+            && let Some(responses) = old.exporter.existing_responses()
+        {
+            responses.end_multi_part(account);
         }
     }
 }

@@ -256,6 +256,19 @@ impl Responses {
         next
     }
 
+    /// Removes the multi-part responses that are owed to `requestor`. Each part renews such a
+    /// response, so the response would outlive a withdrawn import.
+    pub(super) fn end_multi_part(&self, requestor: &Account) {
+        let ends = |response: &Response| {
+            response.requestor.id == requestor.id
+                && response.export.response_type != ResponseType::Singleton
+        };
+        let ended: Vec<_> = self.waiting.lock().extract_if(|_, response| ends(response)).collect();
+        for (subject, response) in ended {
+            response.requestor.reply_index.remove(&response, subject);
+        }
+    }
+
     /// Removes all responses, because their account was removed.
     pub fn clear(&self) {
         let all = std::mem::take(&mut *self.waiting.lock());
