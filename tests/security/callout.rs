@@ -591,6 +591,10 @@ mod with_operators {
             grant(&mut world, &requested);
             let account = world.app.public_key();
             while !leaf.line().contains(&account) {}
+
+            leaf.until_pong();
+            world.server.reload_file().expect("reloads");
+            assert!(!leaf.sync().iter().any(|line| line.starts_with("-ERR")));
         }
     }
 

@@ -12,7 +12,7 @@
 use super::{Client, TIMER_AUTH};
 use crate::base::closed::ClosedState;
 use crate::connections::server::Reloaded;
-use crate::core::auth::{Denial, User};
+use crate::core::auth::{Denial, User, callout};
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Io;
@@ -97,7 +97,14 @@ impl Client {
             return self.close(io, ClosedState::ClientClosed);
         }
 
-        self.set_permissions(user.and_then(|user| user.permissions.as_ref()));
+        // The user of an auth callout dates from the login, and the defaults may have changed since.
+        let by_default =
+            user.filter(|user| user.token.as_ref().is_some_and(|it| it.default_permissions));
+        let permissions = match by_default.zip(self.account.trust()) {
+            Some((user, trust)) => callout::default_permissions(user, &trust),
+            None => user.and_then(|user| user.permissions.clone()),
+        };
+        self.set_permissions(permissions.as_ref());
         self.set_rate_limit(user);
         self.limits.auth_pending = false;
         self.mappings = self.account.mappings();

@@ -276,6 +276,19 @@ fn a_scoped_key_may_sign_for_the_service() {
 }
 
 #[test]
+fn a_reload_does_not_bring_back_earlier_default_permissions() {
+    let mut world = world(|_, _| {});
+    let (mut wire, _) = world.user();
+    world.app.claims.account.default_permissions.publish.deny = Some(vec!["no".to_owned()]);
+    world.realm.admin(&world.server).push(&world.realm, &world.app);
+    world.server.reload(&world.realm.memory(&[&world.auth, &world.app])).expect("reloads");
+    // This reload changes no claims.
+    world.server.reload_file().expect("reloads");
+    wire.send("PUB no 0\r\n\r\n");
+    assert_eq!(wire.sync(), ["-ERR 'Permissions Violation for Publish to \"no\"'"]);
+}
+
+#[test]
 fn the_service_is_asked_no_more_when_the_claims_name_none() {
     let mut world = world(|_, _| {});
     world.user();

@@ -48,7 +48,11 @@ impl Leaf {
             self.change_compression(io);
         }
         self.apply_account(io);
-        if self.login.has_begun() {
+
+        // An auth callout has replaced the peer's credentials, so a second login would fail. The
+        // trust in a proxy is checked only by a login.
+        let is_from_callout = self.login.user().is_some() && self.login.options.jwt.is_empty();
+        if self.login.has_begun() && (!is_from_callout || self.shared.proxy_key().is_some()) {
             let step = self.login.renew(&self.shared);
             self.resume(io, step);
         }
