@@ -306,7 +306,7 @@ impl Client {
 pub(crate) fn limits_of(login: &Login, account: &Account) -> AccountLimits {
     let mut limits = account.limits();
     if let Some(token) = login.user().and_then(|user| user.token.as_ref()) {
-        // A signing key's scope does not apply to users admitted by an auth callout.
+        // The user of an auth callout has had the limits of its scope since its admission.
         let own = !login.options.jwt.is_empty();
         let trust = account.trust().filter(|_| own);
         let current = trust.and_then(|trust| {

@@ -297,9 +297,12 @@ pub(crate) fn place(
     }
 
     let range = times::allows_time(&claims.user, now).unwrap_or(None);
-    // The JWT's subscription and payload limits do not apply.
-    claims.user.max_subscriptions = crate::base::jwt::user::UNLIMITED;
-    claims.user.max_payload = crate::base::jwt::user::UNLIMITED;
+    // An omitted limit reads as 0. Services may omit both, because earlier servers ignored them.
+    for limit in [&mut claims.user.max_subscriptions, &mut claims.user.max_payload] {
+        if *limit == 0 {
+            *limit = crate::base::jwt::user::UNLIMITED;
+        }
+    }
     claims.user.bearer_token = false;
 
     let none = Trust::default();

@@ -262,7 +262,7 @@ fn a_scoped_key_may_sign_for_the_service() {
         let response = AuthorizationResponse { jwt, ..world.service.response(&requested) };
         world.service.respond(&requested, &response);
         assert_eq!(wire.until_pong(), Vec::<String>::new());
-        assert_eq!(wire.info["max_payload"], 1 << 20, "limits of the scope are not applied");
+        assert_eq!(wire.info["max_payload"], 512, "the limit of the scope");
         let info = user_info(&mut wire);
         assert_eq!(info["account"], world.app.id(), "{info}");
         let allowed = &info["permissions"]["publish"]["allow"];

@@ -216,18 +216,19 @@ fn with_claims_the_account_or_a_key_of_it_answers() {
 }
 
 #[test]
-fn the_user_has_the_permissions_of_its_token_and_no_other_limits() {
+fn the_user_has_the_permissions_and_limits_of_its_token() {
     let case = Case::new();
     let account = Arc::new(Account::new("APP", AccountLimits::default(), false));
     let mut claims = case.user();
     claims.user.permissions.publish.allow = Some(vec!["x".to_owned()]);
     claims.user.max_subscriptions = 1;
+    claims.user.max_payload = 0;
     claims.base.expires = NOW + 10;
     let now = Timestamp::from_second(NOW).unwrap();
     let user = place(claims, account, &ARRIVAL, "AUTH", now).ok().unwrap();
     assert!(user.permissions.as_ref().is_some_and(|p| p.may_publish(b"x") && !p.may_publish(b"y")));
     let token = user.token.unwrap();
-    assert_eq!((token.max_subscriptions, token.max_payload), (-1, -1));
+    assert_eq!((token.max_subscriptions, token.max_payload), (1, -1));
     assert_eq!(token.valid_for, Some(std::time::Duration::from_secs(10)));
 }
 
