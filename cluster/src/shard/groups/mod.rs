@@ -1088,9 +1088,15 @@ impl Groups {
             let start = group.raft.log_start().index;
             let covered = records.iter().take_while(|it| it.entry.position().index <= start);
             let entries = covered.flat_map(|record| &record.entry.entries);
+            // A Go server that replays its own removal from the meta group disables its JetStream,
+            // even if the server has been added again.
+            let peer = outcome.read.peer;
+            let disables_peer = !group.origin.0.managed
+                && !self.our_servers.contains(&peer)
+                && entries.clone().any(|entry| is_removal_of(peer, entry));
             let operations = entries.filter(|entry| entry.kind == EntryKind::Normal);
             let lengths = operations.filter_map(|entry| unpacked_len(&entry.data));
-            if lengths.fold(0, usize::saturating_add) > MAX_UNPACKED_BYTES {
+            if disables_peer || lengths.fold(0, usize::saturating_add) > MAX_UNPACKED_BYTES {
                 // A read of no entries finds the snapshot.
                 let through = outcome.read.from.before();
                 return group.log.read(LogRead { through, ..outcome.read });
@@ -1252,9 +1258,13 @@ impl Groups {
     }
 }
 
+fn is_removal_of(peer: PeerId, entry: &Entry) -> bool {
+    entry.kind == EntryKind::RemovePeer && entry.data[..] == peer.0[..]
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{Config, GroupId, Groups, Opening, PeerId, Time, Timestamp};
+    use super::{Config, Entry, GroupId, Groups, Opening, PeerId, Time, Timestamp, is_removal_of};
     use crate::meta::op::Op;
     use crate::raft::types::EntryKind;
     use crate::shard::tests::fixtures::{Recorder, log_options};
@@ -1265,6 +1275,14 @@ mod tests {
     use serde_json::json;
     use std::collections::BTreeSet;
     use std::time::Duration;
+
+    #[test]
+    fn a_removal_is_recognised_only_for_its_own_peer() {
+        let entry = |kind: EntryKind| Entry { kind, data: "returned".into() };
+        assert!(is_removal_of(PeerId(*b"returned"), &entry(EntryKind::RemovePeer)));
+        assert!(!is_removal_of(PeerId(*b"returned"), &entry(EntryKind::AddPeer)));
+        assert!(!is_removal_of(PeerId(*b"stranger"), &entry(EntryKind::RemovePeer)));
+    }
 
     /// A vote is written by a job of its own. Those waited until all logs were open: 40 s behind
     /// 5,000 new consumers.
