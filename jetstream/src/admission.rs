@@ -10,7 +10,7 @@
 //! message is an answer or a copy, so the sender's server also checks for the receivers that it can
 //! recognise by subject ([`Receiver::of_subject`]).
 
-use crate::reserved::{is_api, is_command};
+use crate::reserved::{AUTH_CALLOUT, is_api, is_command};
 
 /// Why a message was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,8 @@ impl Receiver {
         use Receiver as R;
 
         let admits_cause = match cause {
-            Publish | Request | Relayed => true,
+            // Any user who may create a stream could read the credentials in a callout's request.
+            Publish | Request | Relayed => self != R::Stream || subject != AUTH_CALLOUT.as_bytes(),
             Answer => match self {
                 // A stream on inboxes is meant to record responses.
                 R::Stream => is_inbox(subject),
@@ -188,5 +189,13 @@ mod tests {
             assert_eq!(ways.map(|it| admits(Publish, it)).concat(), by_via, "{receiver:?}");
         }
         assert!(Receiver::Stream.admits(Answer, Via::Own, b"_INBOX.a"));
+    }
+
+    #[test]
+    fn no_stream_stores_the_request_of_an_auth_callout() {
+        for cause in [Publish, Request, Relayed] {
+            assert!(!Receiver::Stream.admits(cause, Via::Own, AUTH_CALLOUT.as_bytes()));
+            assert!(Receiver::Service.admits(cause, Via::Own, AUTH_CALLOUT.as_bytes()));
+        }
     }
 }

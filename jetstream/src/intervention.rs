@@ -105,6 +105,11 @@ interventions! {
         "A stream did not store a response, because the requester has chosen the response's subject",
         "use a reply subject that no stream listens on, or one that begins with _INBOX";
 
+    /// See [`crate::admission`].
+    UnstoredLogin = "unstored_login",
+        "A stream did not store the request of an auth callout, because the request holds credentials",
+        "let the authorization service record the logins";
+
     /// The consumer would publish where its creator may not.
     ForeignDeadLetters = "foreign_dead_letters",
         "A request through a service import was refused, because the requester may not publish to \

@@ -103,9 +103,11 @@ pub(crate) fn is_admitted(
     let is_admitted = receiver.admits(origin.cause, origin.via, subject)
         && (receiver.reads_shown_subject() || !message.is_delivery());
     if !is_admitted {
-        let is_stream = receiver == Receiver::Stream;
-        let reason =
-            if is_stream { Intervention::UnstoredAnswer } else { Intervention::NotARequest };
+        let reason = match (receiver, origin.cause) {
+            (Receiver::Stream, Cause::Answer) => Intervention::UnstoredAnswer,
+            (Receiver::Stream, _) => Intervention::UnstoredLogin,
+            _ => Intervention::NotARequest,
+        };
         account.intervene(reason, subject);
     }
     is_admitted
