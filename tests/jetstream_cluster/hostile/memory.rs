@@ -190,8 +190,7 @@ fn message_ids_stop_at_the_limit() {
 /// is far higher: the consumers must wait for the stream, and no delivery is refused.
 #[test]
 fn consumers_that_deliver_into_a_replicated_stream_wait_for_it_also_after_a_restart() {
-    // On a busy machine, a server that leads both streams levels off at about 320 MiB.
-    const MAX_GROWTH: u64 = 480 * MIB;
+    const MAX_GROWTH: u64 = 200 * MIB;
     let mut cluster = Cluster::start(3);
     let mut tenant = cluster.client(0);
     tenant.create_stream(json!({ "name": "S", "num_replicas": 3 }));
