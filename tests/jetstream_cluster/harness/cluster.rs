@@ -52,6 +52,8 @@ pub struct Layout {
     pub tokens: BTreeMap<&'static str, String>,
     /// Added to every `jetstream` block.
     pub jetstream: String,
+    /// The environment variables of every server.
+    pub variables: &'static [(&'static str, &'static str)],
     /// Added to every configuration.
     pub extra: String,
 }
@@ -65,6 +67,7 @@ impl Layout {
             gateway_delay: None,
             accounts: ACCOUNTS.to_owned(),
             tokens: BTreeMap::new(),
+            variables: &[],
             jetstream: String::new(),
             extra: String::new(),
         }
@@ -268,7 +271,11 @@ impl Cluster {
         assert!(self.nodes[n].server.is_none(), "server {n} runs");
         let config = self.config(n);
         let node = &mut self.nodes[n];
-        node.server = Some(Server::start_program(node.program.as_deref(), &config));
+        node.server = Some(Server::start_program_with_variables(
+            node.program.as_deref(),
+            self.layout.variables,
+            &config,
+        ));
     }
 
     /// Kills a server if it runs, and starts it with the same directory and ports.

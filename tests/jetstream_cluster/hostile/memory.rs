@@ -191,7 +191,9 @@ fn message_ids_stop_at_the_limit() {
 #[test]
 fn consumers_that_deliver_into_a_replicated_stream_wait_for_it_also_after_a_restart() {
     const MAX_GROWTH: u64 = 200 * MIB;
-    let mut cluster = Cluster::start(3);
+    // jemalloc keeps freed pages for some seconds, so the peak would grow with the machine's speed.
+    let variables = &[("_RJEM_MALLOC_CONF", "dirty_decay_ms:0")];
+    let mut cluster = Cluster::start_with(Layout { variables, ..Layout::of(3) });
     let mut tenant = cluster.client(0);
     tenant.create_stream(json!({ "name": "S", "num_replicas": 3 }));
     tenant.create_stream(json!({ "name": "T", "num_replicas": 3, "max_msgs": 20 }));

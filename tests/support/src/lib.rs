@@ -210,7 +210,17 @@ impl Server {
     /// Starts `program` (by default the server under test) with a configuration that names its own
     /// ports, and waits until it is ready.
     pub fn start_program(program: Option<&Path>, config: &str) -> Server {
-        let command = program.map_or_else(|| Command::new(binary()), Command::new);
+        Server::start_program_with_variables(program, &[], config)
+    }
+
+    /// Like [`Server::start_program`], with environment variables.
+    pub fn start_program_with_variables(
+        program: Option<&Path>,
+        variables: &[(&str, &str)],
+        config: &str,
+    ) -> Server {
+        let mut command = program.map_or_else(|| Command::new(binary()), Command::new);
+        command.envs(variables.iter().copied());
         Server::spawn(command, Some(config), &[]).listening()
     }
 
