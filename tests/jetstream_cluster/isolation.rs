@@ -143,6 +143,7 @@ fn a_request_is_audited_once_under_the_identity_of_its_connection() {
     let _watcher = watcher(&cluster, "a");
     let mut client = cluster.client(0);
     client.subscribe("$JS.EVENT.ADVISORY.API");
+    cluster.wait_for_interest(0, "A", "$JS.EVENT.ADVISORY.API");
     let forged = [("Nats-Request-Info", r#"{"acc":"A","user":"boss","host":"elsewhere"}"#)];
     for subject in ["$JS.API.STREAM.DELETE.S", "$JS.API.STREAM.DELETE.T", "$JS.API.STREAM.DELETE.U"]
     {
