@@ -157,8 +157,8 @@ def ratio_cell(lowest, median, highest):
 def generate_load(options, binary, layout, arguments, jetstream="", preload=None):
     environment = {**os.environ, "LD_PRELOAD": preload} if preload else None
     with servers.start(binary, layout, jetstream, environment) as running:
-        if preload and binary == options.ours and preload not in pathlib.Path(f"/proc/{running.processes[0].pid}/maps").read_text():
-            raise SystemExit(f"{binary} must be linked dynamically for its syncs to be slowed")
+        if preload and binary == options.dynamic and preload not in pathlib.Path(f"/proc/{running.processes[0].pid}/maps").read_text():
+            raise SystemExit(f"the syncs of {binary} cannot be slowed: name a dynamically linked build with --dynamic")
         words = arguments.format(remote=running.remote).split()
         if options.smoke:
             words = [word for word in words if not word.startswith(("msgs=", "streams="))] + ["msgs=64"] * ("msgs=" in arguments)
@@ -170,7 +170,7 @@ def generate_load(options, binary, layout, arguments, jetstream="", preload=None
 
 
 def measure(options, name, layout, arguments, jetstream="", preload=None, kind=Row):
-    binaries = (options.ours, options.other)
+    binaries = (options.dynamic if preload else options.ours, options.other)
     runs = [[generate_load(options, it, layout, arguments, jetstream, preload) for it in binaries] for _ in range(options.runs)]
     row = kind(name, runs)
     print(row.markdown(), flush=True)
@@ -272,6 +272,7 @@ def main():
     parser.add_argument("workloads", nargs="*", help="parts of the names of the workloads to run")
     parser.add_argument("--runs", type=int, default=3, help="runs of each workload on each server (3)")
     parser.add_argument("--ours", type=os.path.abspath, help="measure this binary instead of building one")
+    parser.add_argument("--dynamic", type=os.path.abspath, help="if that binary is static: a dynamically linked build, for the rows with slowed syncs")
     parser.add_argument("--build", help="how RESULTS.md names that binary (the commit)")
     parser.add_argument("--loadgen", type=os.path.abspath, help="use this load generator instead of building one")
     parser.add_argument("--smoke", action="store_true", help="a few messages for each workload, to see that it works")
@@ -282,6 +283,7 @@ def main():
         if not getattr(options, option):
             output(["cargo", "build", "--release", "--package", package, "--target-dir", target])
             setattr(options, option, target / "release" / package)
+    options.dynamic = options.dynamic or options.ours
 
     sync, groups = [sync_milliseconds()], []
     # These come first, because they refuse a static binary.
