@@ -99,6 +99,9 @@ fn a_worker_that_reconnects_with_the_same_inbox_has_one_waiting_pull() {
         let mut worker = cluster.client(server);
         worker.subscribe(inbox);
         worker.send(NEXT, inbox, &[], pull);
+        // The info request takes another route than the pull. This subscription follows the pull.
+        worker.subscribe("pulled");
+        cluster.wait_for_interest(server, "A", "pulled");
         worker.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 1 }));
         worker
     });

@@ -143,6 +143,9 @@ fn a_stream_acknowledges_an_imported_message_on_any_inbox_and_only_to_its_publis
         let mut publisher = cluster.client_as(n, "a");
         publisher.subscribe("app.inbox.>");
         wait_for_path(&mut publisher, cluster.client_as(0, "v"), &format!("path.{n}"));
+        // Over a gateway, the interest in the replies takes another connection than that message.
+        let back = format!("back.{n}");
+        wait_for_path(&mut cluster.client_as(0, "a"), cluster.client_as(n, "a"), &back);
         // The second reply subject commits a fast batch of one message.
         for reply in ["app.inbox.1".to_owned(), format!("app.inbox.b{n}.0.fail.1.2.$FI")] {
             publisher.send("jobs", &reply, &[], b"job");
