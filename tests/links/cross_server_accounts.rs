@@ -92,6 +92,14 @@ fn login(user: &str) -> String {
     format!("\"user\":\"{user}\",\"pass\":\"p\"")
 }
 
+/// Waits until `from` knows the subscriptions of the system account of `to`. They travel on another
+/// connection than those of other accounts, or than those of the other direction.
+pub fn wait_for_system_interest(from: &Server, to: &Server) {
+    let mut subscriber = client(to, "sys");
+    subscriber.send("SUB ready 1\r\n");
+    wait_until_reached(from, &login("sys"), "ready", &mut subscriber);
+}
+
 fn json(message: &(String, Vec<u8>)) -> Value {
     serde_json::from_slice(&message.1).unwrap_or_else(|e| panic!("{e}: {message:?}"))
 }
@@ -105,6 +113,7 @@ fn a_service_answers_accounts_on_other_servers_and_is_measured() {
         responses.send("SUB svc.x 1\r\n");
         responses.sync();
         wait_until_reached(&here, &login("a"), "svc.x", &mut responses);
+        wait_for_system_interest(&there, &here);
         let mut results = client(&here, "a");
         results.send("SUB results 1\r\n");
         results.sync();

@@ -430,6 +430,7 @@ fn websocket_leafnodes_compress_once_with_any_masking_and_tls() {
         ));
         let mut subscribers = ["H", "L2", "M"].map(|name| topology.server(name).client(""));
         subscribers.iter_mut().for_each(|wire| wire.send("SUB big 1\r\n"));
+        subscribers.iter_mut().for_each(support::Wire::expect_nothing);
         topology.run("interest H big 2\ninterest L1 big 2");
         let body: String = (0..100_000u32).map(|n| char::from(b'a' + (n % 23) as u8)).collect();
         topology.server("L1").client("").send(format!("PUB big 100000\r\n{body}\r\n"));

@@ -161,6 +161,10 @@ fn a_cluster_of_leafnodes_gets_messages_once_and_shares_work() {
         wait_for_interest(hub, "foo", 1);
         wait_for_interest(hub, "job", 1);
     }
+    for leaf in &leafs {
+        leaf.wait_for_interest("foo", 1);
+        leaf.wait_for_interest("job", 1);
+    }
     hubs[0].wait_for_interest("foo", 1);
     hubs[1].wait_for_interest("foo", 1);
     for hub in &hubs {

@@ -1,7 +1,7 @@
 //! The system account over several servers: who answers, what is told, and limits that are counted
 //! together.
 
-use crate::cross_server_accounts::{ACCOUNTS, Way, client, pair};
+use crate::cross_server_accounts::{ACCOUNTS, Way, client, pair, wait_for_system_interest};
 use crate::script::listening;
 use crate::servers::{Member, cluster};
 use serde_json::Value;
@@ -22,6 +22,7 @@ fn every_server_answers_whoever_asks_all() {
         asks.sync();
         let login = "\"user\":\"sys\",\"pass\":\"p\"";
         crate::script::wait_until_reached(&there, login, "inbox", &mut asks);
+        wait_for_system_interest(&here, &there);
         let ping = "$SYS.REQ.SERVER.PING";
         let names: BTreeSet<String> = [&here, &there]
             .map(|server| {
