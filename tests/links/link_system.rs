@@ -141,6 +141,7 @@ fn the_connections_of_a_server_that_leaves_do_not_count_any_more() {
         signal A TERM
         event leaving name=A
         peers B=0
+        request B/sys $SYS.REQ.SERVER.PING => *#1
         client c B/x"#);
 }
 

@@ -64,6 +64,7 @@ fn routes_and_how_they_are_made_can_be_changed_by_a_reload() {
         (Member::start(&config(&[], "", "")), Member::start(&config(&[], "", "")));
     second.reload(&config(&[first.routes], "", "")).expect("a reload");
     first.wait_for_peers(1);
+    second.wait_for_monitor("/routez", |routez| routez["num_routes"] != 0);
     assert_eq!(second.monitor("/routez")["routes"][0]["compression"], "off");
     // The other side takes what is wanted.
     second.reload(&config(&[first.routes], "compression: s2_better", "")).expect("a reload");
