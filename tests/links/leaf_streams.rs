@@ -10,7 +10,7 @@ fn copies_of_a_stream_at_the_edge_go_on_when_it_is_back() {
         start L remote=P jetstream=edge
         start M remote=H jetstream=other
         request L $JS.API.STREAM.CREATE.EDGE {"name":"EDGE","subjects":["e"]} => config
-        request L e one => seq=1
+        store L e one => seq=1
         request H $JS.edge.API.INFO => streams=1
         request H $JS.API.STREAM.CREATE.M {"name":"M","mirror":%from} => config
         request H $JS.API.STREAM.CREATE.S {"name":"S","sources":[%from]} => config
@@ -21,12 +21,12 @@ fn copies_of_a_stream_at_the_edge_go_on_when_it_is_back() {
         leafs H=2
         reload L leafnodes jetstream=edge
         leafs H=1
-        request L e two => seq=2
+        store L e two => seq=2
         reload L remote=P jetstream=edge
         request H $JS.API.STREAM.INFO.M => state.messages=2
         request H $JS.API.STREAM.INFO.S => state.messages=2
         cut P
-        request L e three => seq=3
+        store L e three => seq=3
         request H $JS.API.STREAM.INFO.M => state.messages=3 state.last_seq=3
         request H $JS.API.STREAM.INFO.S => state.messages=3 state.last_seq=3"#);
 }
@@ -60,7 +60,7 @@ fn the_api_of_a_domain_can_be_imported_along_a_chain() {
         start M hub remote=u@H
         start N remote=M
         request L/u edge.STREAM.CREATE.S {"name":"S","subjects":["foo"]} => config.name=S
-        request L/u foo one => seq=1
+        store L/u foo one => seq=1
         request N edge.STREAM.INFO.S => state.messages=1
         request N foo two => stream=S"#);
 }
@@ -85,15 +85,15 @@ fn a_source_in_another_domain_ends_with_the_update_that_removes_it() {
         leafs H=2
         request B $JS.API.STREAM.CREATE.X {"name":"X","first_seq":1000000000} => config
         request B $JS.API.STREAM.CREATE.Y {"name":"Y"} => config
-        request B X one => seq=1000000000
+        store B X one => seq=1000000000
         request A $JS.b.API.INFO => streams=2
         request A $JS.API.STREAM.CREATE.S {"name":"S","sources":[{"name":"X",%api},{"name":"Y",%api}]} => config
         request A $JS.API.STREAM.CREATE.M {"name":"M","mirror":{"name":"X",%api}} => config
         request A $JS.API.STREAM.INFO.S => state.messages=1
         request A $JS.API.STREAM.UPDATE.S {"name":"S","sources":[{"name":"Y",%api}]} => sources.*#1
-        request B X two => seq=1000000001
+        store B X two => seq=1000000001
         request A $JS.API.STREAM.INFO.M => state.first_seq=1000000000 state.messages=2
-        request B Y three => seq=1
+        store B Y three => seq=1
         request A $JS.API.STREAM.MSG.GET.S {"seq":2} => message.subject=Y
         request A $JS.API.STREAM.INFO.S => state.messages=2"#);
 }
@@ -120,8 +120,8 @@ fn a_leafnode_that_reconnects_leaves_the_sources_of_other_domains_alone() {
         request H $JS.m.API.STREAM.CREATE.M {"name":"M"} => config
         request H $JS.API.STREAM.CREATE.S {"name":"S","sources":[ \
             {"name":"L","external":{"api":"$JS.l.API"}},{"name":"M","external":{"api":"$JS.m.API"}}]} => config
-        request L L one => seq
-        request M M one => seq
+        store L L one => seq
+        store M M one => seq
         request H $JS.API.STREAM.INFO.S => sources.[name:L].lag=0 sources.[name:L].active>0 state.messages>1"#,
     );
     // Creating the source's consumer again would be a request to the API.
@@ -131,7 +131,7 @@ fn a_leafnode_that_reconnects_leaves_the_sources_of_other_domains_alone() {
     topology.run(
         "reload M leafnodes jetstream=m
         leafs H=1
-        request M M two => seq
+        store M M two => seq
         reload M remote=H jetstream=m
         request H $JS.API.STREAM.INFO.S => state.messages>2",
     );
@@ -163,8 +163,8 @@ fn a_pull_request_crosses_an_import_on_each_side_of_a_leafnode() {
         request H/js $JS.API.STREAM.CREATE.S {"name":"S"} => config
         request H/js $JS.API.CONSUMER.CREATE.S.c {"stream_name":"S","config":{"durable_name":"c"}} => name=c
         request L/y %next.S.c {"no_wait":true} => _header~404
-        request H/js S 1 => seq=1
-        request H/js S 2 => seq=2
+        store H/js S 1 => seq=1
+        store H/js S 2 => seq=2
         client y L/y
         y> SUB in 1
         y> PUB %next.S.c in 1|2
@@ -182,8 +182,10 @@ fn a_consumer_on_a_leafnode_delivers_behind_the_gateway_of_its_hub() {
         start B gateway=B:A hub accounts=SYS,X
         start L remote=x@B jetstream
         request L $JS.API.STREAM.CREATE.S {"name":"S"} => config
-        request L S one => seq=1
-        request A/x S two => seq=2
+        store L S one => seq=1
+        gateways A,B=1/1
+        interest A S 1
+        store A/x S two => seq=2
         client a A/x
         a> SUB push 1
         request L $JS.API.CONSUMER.CREATE.S.c {"stream_name":"S","config":{"durable_name":"c","deliver_subject":"push"}} => name=c
@@ -204,10 +206,11 @@ fn imports_along_a_chain_of_domains_add_up_and_a_mirror_gets_each_message_once()
         sub t CN/t F.EU.>
         pub EU/f F.EU.data => f t t t t
         request CLOUD/f $JS.API.STREAM.CREATE.S {"name":"S"} => config
-        request CN/f S one => seq=1
+        interest CN,EU S 1
+        store CN/f S one => seq=1
         request CN/f $JS.cloud.API.INFO => streams=1
         request CN/f $JS.API.STREAM.CREATE.M {"name":"M","mirror":{"name":"S","external":{"api":"$JS.cloud.API"}}} => config
-        request EU/f S two => seq=2
+        store EU/f S two => seq=2
         request CN/f $JS.API.STREAM.INFO.M => state.messages=2 state.last_seq=2"#);
 }
 

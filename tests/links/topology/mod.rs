@@ -17,7 +17,7 @@
 //! | `fault A text` | the script provokes a parse error with that text on a link of `A` |
 //! | `interest A subject 1` | waits until links have told `A` of that many such subscriptions |
 //! | `remember A`, `same A`, `new A` | whether `A` has the same links as before, or only new ones |
-//! | `sub`, `unsub`, `close`, `pub`, `ask`, `request`, `event`, `trace` | clients, see [`traffic`] |
+//! | `sub`, `unsub`, `close`, `pub`, `ask`, `request`, `store`, `event`, `trace` | clients, see [`traffic`] |
 //! | `line P A.route`, `cut P`, `hold P`, `pass P`, `delay P ms` | a proxy before a port, which stands for a server |
 //! | `cut P 1` | cuts only that many of the proxy's connections, the oldest ones |
 //! | `client a A/user`, `route r A {info}`, `gateway g A {info}`, `leaf l A {connect}`, `open x A.port` | actors |

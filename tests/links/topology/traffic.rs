@@ -9,6 +9,7 @@
 //! | `size 2000` | pads the messages of `pub` to that many bytes from now on |
 //! | `ask A/user subject => s|t` | one of these gets each request, and its reply arrives once |
 //! | `request A/user subject [body] => checks` | the reply passes these checks, see [`json`] |
+//! | `store A/user subject body => checks` | the same for a publish to a stream, which is sent only once |
 //! | `event s checks` | the client gets a message that passes them |
 //! | `trace A/user subject => events` | the trace of such a message, see [`summary`]; `;` is between servers |
 //!
@@ -145,7 +146,11 @@ impl Clients {
             "close" => drop(self.all.remove(name)),
             "pub" => self.publish(name, what, expected),
             "ask" => self.ask(name, what, expected),
-            "request" => self.request(name, what, expected),
+            "request" => {
+                let mut limiter = FIRST_TIMEOUT * 8;
+                eventually(|| self.request(name, what, expected, &mut limiter));
+            }
+            "store" => self.request(name, what, expected, &mut { DEADLINE }).expect("an ack"),
             "event" => eventually(|| {
                 client.poll();
                 let mut outcome = Err("no message".to_owned());
@@ -265,33 +270,32 @@ impl Clients {
         Ok(())
     }
 
-    fn request(&mut self, from: &str, what: &str, checks: &str) {
+    fn request(
+        &mut self,
+        from: &str,
+        what: &str,
+        checks: &str,
+        limiter: &mut Duration,
+    ) -> Result<(), String> {
         let (subject, body) = split(what);
-        let mut limiter = FIRST_TIMEOUT * 8;
-        eventually(|| {
-            let inbox = format!("_INBOX.{}", self.unique());
-            let client = self.client(from);
-            let request = publication(&format!("{subject} {inbox}"), "", body);
-            client.wire.send(format!("SUB {inbox} {inbox}\r\n{request}"));
-            let mut outcome = Err("no answer".to_owned());
-            let mut responses = Vec::new();
-            for_a_while(&mut limiter, || {
-                responses
-                    .extend(client.take(|message| message.subject == inbox).iter().map(document));
-                // Checks that count are about the replies of all servers.
-                let several = checks.starts_with(['*', '[']);
-                let found = if several {
-                    Some(responses.clone().into())
-                } else {
-                    responses.first().cloned()
-                };
-                if let Some(found) = &found {
-                    outcome = json::check(found, checks);
-                }
-                outcome.is_ok() || (!several && found.is_some())
-            });
-            outcome
+        let inbox = format!("_INBOX.{}", self.unique());
+        let client = self.client(from);
+        let request = publication(&format!("{subject} {inbox}"), "", body);
+        client.wire.send(format!("SUB {inbox} {inbox}\r\n{request}"));
+        let mut outcome = Err("no answer".to_owned());
+        let mut responses = Vec::new();
+        for_a_while(limiter, || {
+            responses.extend(client.take(|message| message.subject == inbox).iter().map(document));
+            // Checks that count are about the replies of all servers.
+            let several = checks.starts_with(['*', '[']);
+            let found =
+                if several { Some(responses.clone().into()) } else { responses.first().cloned() };
+            if let Some(found) = &found {
+                outcome = json::check(found, checks);
+            }
+            outcome.is_ok() || (!several && found.is_some())
         });
+        outcome
     }
 
     fn trace(&mut self, from: &str, subject: &str, expected: &str) {
