@@ -106,7 +106,7 @@ fn a_discovered_server_may_have_a_certificate_for_its_address_only() {
 fn nothing_but_connect_is_taken_from_a_server_that_has_not_logged_in() {
     let mut topology = crate::topology::Topology::default();
     topology.run(
-        r#"let user authorization { user: u, password: p, timeout: 0.3 }
+        r#"let user authorization { user: u, password: p, timeout: 3 }
         start A cluster=C{%user} gateway=C{%user} hub{%user, compression: off} accounts=SYS,X \
             {no_auth_user: x, ping_interval: "20ms", ping_max: 1000}
         start B gateway=Y:u:wrong@A

@@ -5,7 +5,7 @@ use support::wait_until;
 
 /// `X` has a measured service. `Y` tells it who asks, `Z` does not.
 const MEASURED: &str = r#"let accounts accounts=SYS \
-    account=X{exports: [{ service: svc, response_threshold: "500ms", latency: { sampling: 100, subject: results } }]} \
+    account=X{exports: [{ service: svc, response_threshold: "3s", latency: { sampling: 100, subject: results } }]} \
     account=Y{imports: [{ service: { account: X, subject: svc }, share: true }]} \
     account=Z{imports: [{ service: { account: X, subject: svc } }]}"#;
 

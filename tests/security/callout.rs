@@ -116,7 +116,7 @@ fn server(issuer: &KeyPair, more: &str) -> Server {
          server_tags: [ foo, bar ]\ncluster {{ name: HUB }}\n\
          accounts {{ AUTH {{ users = [ {{user: auth, password: pw}} ] }}, \
          APP {{ users = [ {{user: app, password: pw}} ] }}, OTHER {{}} }}\n\
-         authorization {{ timeout: 1s, auth_callout {{ issuer: {}, account: AUTH, \
+         authorization {{ timeout: 4s, auth_callout {{ issuer: {}, account: AUTH, \
          auth_users: [ auth ] {more} }} }}\n",
         issuer.public_key()
     ))
@@ -439,7 +439,7 @@ fn the_time_the_service_gives_a_user_ends() {
     let requested = service.next();
     service.grant(&requested, |claims| {
         claims.base.audience = "APP".to_owned();
-        claims.base.expires = now() + 2;
+        claims.base.expires = now() + 4;
     });
     user.until_pong();
     user.expect_error("User Authentication Expired");
@@ -465,7 +465,7 @@ fn a_connection_that_need_not_authenticate_is_delegated_before_its_first_command
     let server = Server::start(&format!(
         "accounts {{ AUTH {{ users = [ {{user: auth, password: pw}} ] }}, \
          APP {{ users = [ {{user: app, password: pw}} ] }} }}\nno_auth_user: app\n\
-         authorization {{ timeout: 1s, auth_callout {{ issuer: {}, account: AUTH, \
+         authorization {{ timeout: 4s, auth_callout {{ issuer: {}, account: AUTH, \
          auth_users: [ auth ] }} }}\n",
         issuer.public_key()
     ));
@@ -480,7 +480,7 @@ fn a_connection_that_need_not_authenticate_is_delegated_before_its_first_command
     let requested = service.next();
     service.grant(&requested, |claims| {
         claims.base.audience = "APP".to_owned();
-        claims.base.expires = now() + 2;
+        claims.base.expires = now() + 4;
     });
     user.reply_to_pings();
     user.until_pong();

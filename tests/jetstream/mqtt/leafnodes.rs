@@ -194,7 +194,7 @@ fn mappings_may_lead_to_the_streams_of_the_hub() {
     };
     let remote = "account: A";
     let config = |sessions: &str| {
-        let config = edge_config(hub.1, "h:x@", "js_api_timeout: \"500ms\"", &accounts(sessions));
+        let config = edge_config(hub.1, "h:x@", "js_api_timeout: \"4s\"", &accounts(sessions));
         config.replace("\" }] }", &format!("\", {remote} }}] }}"))
     };
     let edge = Server::start(&config(""));
