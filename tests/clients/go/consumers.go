@@ -433,7 +433,7 @@ func backoff(c *jsCheck) {
 	var times []time.Time
 	for i := range 3 {
 		m := c.fetch(consumer, 1)[0]
-		times = append(times, time.Now())
+		times = append(times, *c.info(consumer).Delivered.Last)
 		c.that(c.metadata(m).NumDelivered == uint64(i+1), "delivered %d times", c.metadata(m).NumDelivered)
 	}
 	c.that(times[1].Sub(times[0]) >= 90*time.Millisecond && times[2].Sub(times[1]) >= 290*time.Millisecond, "%v", times)

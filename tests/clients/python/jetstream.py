@@ -480,7 +480,7 @@ async def backoff_and_max_deliver(server):
         times = []
         for delivery in range(1, 4):
             (m,) = await sub.fetch(1, timeout=STEP_SECONDS)
-            times.append(time.monotonic())
+            times.append((await sub.consumer_info()).delivered.last_active.timestamp())
             assert m.metadata.num_delivered == delivery
         assert times[1] - times[0] >= 0.09 and times[2] - times[1] >= 0.29, times
         waiting = asyncio.create_task(sub.fetch(1, timeout=0.8))
