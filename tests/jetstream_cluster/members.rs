@@ -117,6 +117,8 @@ fn the_log_tells_of_servers_that_come_and_go_and_of_streams_that_start_empty() {
     client.publish("ALONE", "lost");
     cluster.settled_peers("SHARED", 3);
     cluster.kill(2);
+    // A publish that is still routed to the killed leader gets no reply.
+    cluster.stream_leader("SHARED");
     client.fill_stream("SHARED", 5);
     cluster.launch(2);
     cluster.wait_for_log(2, "stream 'A > SHARED': caught up with its leader at entry ");
@@ -223,10 +225,7 @@ fn with_one_server_down_streams_are_created_and_its_replicas_are_filled_later() 
     cluster.launch(down);
     cluster.settled_peers("S", 3);
     cluster.settled_peers("S.c", 3);
-    client.api(
-        "STREAM.LEADER.STEPDOWN.S",
-        json!({ "placement": { "preferred": cluster.nodes[down].name } }),
-    );
+    cluster.make_leader("S", down);
     let info = client.api_until("STREAM.INFO.S", |info| {
         cluster.number_of(&info["cluster"]["leader"]) == Some(down)
     });

@@ -163,8 +163,7 @@ fn a_stream_moves_with_its_consumers_and_a_move_can_be_cancelled() {
     take(&mut client, "c", 3);
 
     // Two of the three servers that it is to move to do not answer, so the move stands still.
-    cluster.system(3).api("META.LEADER.STEPDOWN", json!({ "placement": { "preferred": "S3" } }));
-    eventually("S3 leads", || (cluster.meta_leader() == 3).then_some(()).ok_or(String::new()));
+    cluster.move_meta_leader_to(3);
     let mut client = cluster.client(3);
     cluster.pause(1);
     cluster.pause(2);
@@ -251,12 +250,8 @@ fn a_stream_without_a_quorum_goes_on_when_its_dead_peers_are_removed() {
     let peers = cluster.settled_peers("S", 3);
     cluster.settled_peers("S.c", 3);
     let (survivor, dead) = (peers[0], &peers[1..]);
-    let leader = cluster.nodes[dead[0]].name.clone();
-    for call in ["STREAM.LEADER.STEPDOWN.S", "CONSUMER.LEADER.STEPDOWN.S.c"] {
-        cluster.client(survivor).api(call, json!({ "placement": { "preferred": leader } }));
-    }
-    for asset in ["STREAM.INFO.S", "CONSUMER.INFO.S.c"] {
-        cluster.client(survivor).api_until(asset, |info| info["cluster"]["leader"] == leader);
+    for asset in ["S", "S.c"] {
+        cluster.make_leader(asset, dead[0]);
     }
     dead.iter().for_each(|n| cluster.kill(*n));
     let mut client = cluster.client(survivor);
