@@ -22,6 +22,7 @@ use support::{Server, Wire, connect_line};
 /// Sends a CONNECT with these JSON members, and a PING.
 fn login(server: &Server, members: &str) -> Wire {
     let mut wire = server.connect();
+    wire.reply_to_pings();
     wire.send(connect_line(members));
     wire
 }
