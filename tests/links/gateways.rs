@@ -75,7 +75,7 @@ fn messages_cross_to_the_other_cluster_once_and_back() {
     b2.member.wait_for_peers(1);
     let mut wires: Vec<Wire> = [&a, &b, &b2].iter().map(|gate| gate.client("")).collect();
     for (n, wire) in wires.iter_mut().enumerate() {
-        wire.send(format!("SUB at.{n} 1\r\nSUB all 2\r\n"));
+        wire.send(format!("SUB all 2\r\nSUB at.{n} 1\r\n"));
         wire.sync();
     }
     for (n, from) in [(0, &b), (0, &b2), (1, &a), (2, &a), (1, &b2), (2, &b)] {
