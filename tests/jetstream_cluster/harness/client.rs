@@ -333,17 +333,29 @@ impl Client {
     /// Pulls one message from a consumer, asking again until one comes.
     #[track_caller]
     pub fn fetch(&mut self, stream: &str, consumer: &str) -> Message {
-        eventually(&format!("a message of {consumer}"), || self.try_fetch(stream, consumer))
+        // If a delivery is only late, a second pull takes a message that the test expects later.
+        eventually(&format!("a message of {consumer}"), || {
+            self.fetch_within(stream, consumer, API_ATTEMPT)
+        })
     }
 
     /// One pull request for one message.
     pub fn try_fetch(&mut self, stream: &str, consumer: &str) -> Result<Message, String> {
+        self.fetch_within(stream, consumer, ATTEMPT)
+    }
+
+    fn fetch_within(
+        &mut self,
+        stream: &str,
+        consumer: &str,
+        timeout: Duration,
+    ) -> Result<Message, String> {
         let subject = self.api_subject(&format!("CONSUMER.MSG.NEXT.{stream}.{consumer}"));
         let body = json!({ "batch": 1, "expires": 1_000_000_000 }).to_string();
         self.requests += 1;
         let reply = format!("{}{}", self.inbox, self.requests);
         self.send(&subject, &reply, &[], body.as_bytes());
-        let until = Instant::now() + ATTEMPT;
+        let until = Instant::now() + timeout;
         loop {
             let message = self.read(until).ok_or("no reply")?;
             if message.reply.starts_with("$JS.ACK.") {

@@ -232,7 +232,7 @@ fn run(
 
     let subject = format!("own.{name}");
     let config = memory_stream("OWN", &subject, tags);
-    let wire = Connection::login(servers[n].address(), &format!("{name}-"));
+    let wire = Connection::login(servers[n].address(), &format!("{name}-")).with_long_timeout();
     let mut attacker = Attacker { wire, subject, config };
     servers.client_as(n, &name).create_stream(attacker.config.clone());
     attacker.store_empty_message();

@@ -1,7 +1,7 @@
 //! Connections of the tenant. The server may refuse, ignore or close them at any time.
 
 use super::values::bytes;
-use crate::harness::Message;
+use crate::harness::{Message, TIMEOUT};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -71,6 +71,12 @@ impl Connection {
         let mut connection = Connection { socket, is_leaf, inbox, requests: 0 };
         connection.send_line(&format!("CONNECT {connect}"));
         connection
+    }
+
+    /// Makes reads outlast a stall of the machine, for a test that depends on the replies.
+    pub fn with_long_timeout(self) -> Connection {
+        self.socket.get_ref().0.set_read_timeout(Some(TIMEOUT)).expect("timeout");
+        self
     }
 
     /// From now on, reads wait until something comes or the connection ends.

@@ -151,7 +151,8 @@ fn pauses_have_one_advisory_each(cluster: &Cluster) {
     let mut client = cluster.client(7);
     client.subscribe("$JS.EVENT.ADVISORY.CONSUMER.PAUSE.P.c");
     client.create_stream(in_region("P", 3, "C0"));
-    for (round, seconds) in [4, 4, 3_600].into_iter().enumerate() {
+    // A pause must not end before a busy cluster has applied it.
+    for (round, seconds) in [8, 8, 3_600].into_iter().enumerate() {
         let until = jiff::Timestamp::from_second(support::realm::now() + seconds).expect("a time");
         let pause = json!({ "pause_until": until.to_string() });
         if round == 0 {

@@ -257,7 +257,6 @@ fn a_restricted_user_gets_no_secret_and_closes_no_route() {
 /// The stream removes `Nats-Request-Info` and the status, which must not uncover another source.
 fn hide_a_schedule_source(servers: &mut Servers, owner: &mut Client) {
     let mut reader = servers.login(1, "reader");
-    reader.wait_forever();
     servers.cluster.wait_for_interest(0, "A", "d.ok.>");
     let (public, secret) = ("Nats-Schedule-Source: d.ok.x", "Nats-Schedule-Source: d.secret.x");
     let starts = [

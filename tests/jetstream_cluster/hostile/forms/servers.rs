@@ -84,7 +84,7 @@ impl Servers {
     }
 
     pub fn login(&self, n: usize, user: &str) -> Connection {
-        Connection::login(self.cluster[n].address(), user)
+        Connection::login(self.cluster[n].address(), user).with_long_timeout()
     }
 
     /// An MQTT client of server `n` that has got its session.
