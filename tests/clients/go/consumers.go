@@ -431,8 +431,10 @@ func backoff(c *jsCheck) {
 	consumer := c.consumer(stream, jetstream.ConsumerConfig{
 		Durable: "backoff", MaxDeliver: 3, BackOff: []time.Duration{100 * time.Millisecond, 300 * time.Millisecond}})
 	var times []time.Time
-	for i := range 3 {
+	began := time.Now()
+	for i, earliest := range []time.Duration{0, 90 * time.Millisecond, 380 * time.Millisecond} {
 		m := c.fetch(consumer, 1)[0]
+		c.that(time.Since(began) >= earliest, "delivery %d arrived before %v", i+1, earliest)
 		times = append(times, *c.info(consumer).Delivered.Last)
 		c.that(c.metadata(m).NumDelivered == uint64(i+1), "delivered %d times", c.metadata(m).NumDelivered)
 	}
