@@ -250,12 +250,14 @@ fn what_crosses_accounts_counts_where_it_is_delivered() {
 fn a_streamed_response_ends_with_its_import() {
     let config = |imports: &str| {
         format!(
-            "accounts {{ A {{ exports = [ {{service: foo, response_type: stream}} ], \
-             users = [ {{user: a, password: p}} ] }}, \
+            "accounts {{ A {{ exports = [ {{service: foo, response_type: stream}}, \
+             {{service: bar}} ], users = [ {{user: a, password: p}} ] }}, \
              B {{ imports = [ {imports} ], users = [ {{user: b, password: p}} ] }} }}"
         )
     };
     let import = "{service: {account: A, subject: foo}}";
+    let other = "{service: {account: A, subject: bar}}";
+    let both = format!("{import}, {other}");
     let server = Server::start(&config(import));
     let (mut service, mut requester) = (user(&server, "a"), user(&server, "b"));
     service.send("SUB foo 1\r\n");
@@ -264,7 +266,7 @@ fn a_streamed_response_ends_with_its_import() {
     let (line, _) = service.message();
     let reply = line.split(' ').nth(3).expect("a reply subject");
 
-    for (imports, arrives) in [(import, true), ("", false)] {
+    for (imports, arrives) in [(both.as_str(), true), (import, true), (other, false)] {
         server.reload(&config(imports)).expect("reloads");
         service.send(format!("PUB {reply} 4\r\npart\r\n"));
         service.expect_nothing();

@@ -36,7 +36,7 @@ pub struct ServiceImport {
     /// The subject in the importing account, possibly with wildcards.
     pub from: Vec<u8>,
     /// The subject in the exporting account, possibly with wildcards.
-    pub to: Vec<u8>,
+    pub to: Arc<[u8]>,
     target: SubjectRewrite,
     /// The service receives full details of the requesting connection.
     pub share: bool,
@@ -112,7 +112,7 @@ impl ServiceImport {
             export,
             wanted: wanted.clone(),
             from,
-            to,
+            to: to.into(),
             target,
             share: wanted.share,
             automatic,

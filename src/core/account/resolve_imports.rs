@@ -392,24 +392,20 @@ fn link_services(
     end_withdrawn_responses(account, &before);
 }
 
-/// Ends the multi-part responses of each exporter from which `account` has lost an import. A
-/// response does not record its import, so those of the exporter's other services end too.
+/// Ends the multi-part responses of the imports that `account` has lost.
 fn end_withdrawn_responses(account: &Account, before: &[Arc<Subscription>]) {
     let current = account.service_imports();
-    let remaining: HashSet<(u32, &[u8])> = current
-        .iter()
-        .filter_map(service_of)
-        .map(|it| (it.exporter.id, it.to.as_slice()))
-        .collect();
+    let remaining: HashSet<(u32, &[u8])> =
+        current.iter().filter_map(service_of).map(|it| (it.exporter.id, &*it.to)).collect();
 
     let mut visited = HashSet::new();
     for old in before.iter().filter_map(service_of) {
         if !old.automatic
-            && !remaining.contains(&(old.exporter.id, old.to.as_slice()))
+            && !remaining.contains(&(old.exporter.id, &*old.to))
             && visited.insert(old.exporter.id)
             && let Some(responses) = old.exporter.existing_responses()
         {
-            responses.end_multi_part(account);
+            responses.end_multi_part(account, |to| remaining.contains(&(old.exporter.id, to)));
         }
     }
 }

@@ -57,6 +57,9 @@ pub struct Response {
     pub reply: Arc<[u8]>,
     /// The service.
     pub export: Arc<ServiceExport>,
+    /// The subject of the request's import, in the responder's account. Traces and the replies to a
+    /// response have none.
+    pub imported: Option<Arc<[u8]>>,
     /// The service receives full details of the requestor.
     pub share: bool,
     /// Where the requester could have published the response itself.
@@ -82,6 +85,7 @@ impl Response {
             responder: responder.clone(),
             reply: reply.into(),
             export: export.clone(),
+            imported: None,
             share: false,
             right: PublishRight::Unknown,
             tracked: None,
@@ -256,12 +260,13 @@ impl Responses {
         next
     }
 
-    /// Removes the multi-part responses that are owed to `requestor`. Each part renews such a
-    /// response, so the response would outlive a withdrawn import.
-    pub(super) fn end_multi_part(&self, requestor: &Account) {
+    /// Removes the multi-part responses that are owed to `requestor`, unless their import
+    /// `remains`. Each part renews such a response, so it would outlive a withdrawn import.
+    pub(super) fn end_multi_part(&self, requestor: &Account, remains: impl Fn(&[u8]) -> bool) {
         let ends = |response: &Response| {
             response.requestor.id == requestor.id
                 && response.export.response_type != ResponseType::Singleton
+                && !response.imported.as_deref().is_some_and(&remains)
         };
         let ended: Vec<_> = self.waiting.lock().extract_if(|_, response| ends(response)).collect();
         for (subject, response) in ended {

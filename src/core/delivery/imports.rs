@@ -238,6 +238,7 @@ impl Fanout {
             let mut response =
                 Response::new(&importer, exporter, message.reply, &import.export, now);
             response.right = publish_right(origin, message.reply);
+            response.imported = Some(import.to.clone());
             let reply = self.expect(response.to_request(import.share, tracked));
             if reply.is_none() {
                 return false;
@@ -687,12 +688,10 @@ fn reached_services(
 
     let all = importer.service_imports();
     let subjects = all.iter().filter_map(|other| match &other.to {
-        Destination::Service(other) if other.exporter.id == import.exporter.id => {
-            Some(other.to.as_slice())
-        }
+        Destination::Service(other) if other.exporter.id == import.exporter.id => Some(&*other.to),
         _ => None,
     });
-    Some(reach.select(std::iter::once(import.to.as_slice()).chain(subjects)))
+    Some(reach.select(std::iter::once(&*import.to).chain(subjects)))
 }
 
 /// Returns a message for a stream of the importer with the subjects that its headers may act on, if
