@@ -10,6 +10,7 @@ import base64
 import collections
 import concurrent.futures
 import contextlib
+import ctypes
 import dataclasses
 import fcntl
 import hashlib
@@ -30,6 +31,8 @@ HERE = pathlib.Path(__file__).resolve().parent
 BUILD = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent / "target"))
 # From linux/ext4.h: stops a file system at once, and discards all that has not reached the device.
 EXT4_IOC_SHUTDOWN, EXT4_GOING_FLAGS_NOLOGFLUSH = 0x8004587D, 2
+# From linux/sched.h.
+CLONE_NEWNS = 0x20000
 # The messages that a stream has before the faults. They fill more than two blocks.
 OLD_MESSAGES, OLD_BYTES = 200, 100_000
 NEW_BYTES, PUBLISH_INTERVAL_SECONDS = 128, 0.02
@@ -45,6 +48,13 @@ def payload(number):
 
 def fingerprint(data):
     return hashlib.sha256(data).digest()
+
+
+def make_mounts_private():
+    """If another mount namespace had a copy of a mount, the stopped file system would outlive `unmount`."""
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS) != 0:
+        raise SystemExit(f"cannot create a mount namespace: {os.strerror(ctypes.get_errno())}")
+    subprocess.run(["mount", "--make-rprivate", "/"], check=True)
 
 
 def mount(store):
@@ -341,6 +351,7 @@ def main():
     options = parser.parse_args()
     if os.geteuid() != 0:
         parser.error("mounting file systems needs root")
+    make_mounts_private()
     build = options.build or subprocess.check_output(["git", "-C", HERE, "describe", "--always", "--dirty"], text=True).strip()
     go = subprocess.check_output([options.go, "--version"], text=True).split()[-1]
 
