@@ -139,7 +139,7 @@ impl TimeWheel {
         for _ in 0..count {
             let expiry = take_varint(&mut input).ok_or(WheelDecodeError::UnexpectedEof)?;
             let sequence = take_uvarint(&mut input).ok_or(WheelDecodeError::UnexpectedEof)?;
-            wheel.entries.insert((expiry, sequence));
+            wheel.insert(sequence, Timestamp::from_nanos(expiry));
         }
         Ok((wheel, high_sequence))
     }
