@@ -813,11 +813,13 @@ impl Sessions {
 
     /// Resumes the work for a session as far as possible.
     fn advance(&mut self, hash: IdHash) {
-        if !self.streams_ready() {
-            return;
-        }
+        let streams_ready = self.streams_ready();
         loop {
             let Some(session) = self.sessions.get_mut(&hash) else { return };
+            if !streams_ready && (session.flow.is_some() || !session.jobs.is_empty()) {
+                return;
+            }
+
             let mut flow = match session.flow.take() {
                 Some(flow) => flow,
                 None => match session.jobs.pop_front() {
