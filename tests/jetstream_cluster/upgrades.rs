@@ -63,6 +63,27 @@ fn a_killed_cluster_of_version_0_2_goes_on() {
     goes_on(unpack("0.2/cluster", Layout::of(3)));
 }
 
+#[test]
+fn a_store_that_version_0_3_has_closed_goes_on() {
+    goes_on(unpack("0.3/stopped", Layout::of(1)));
+}
+
+#[test]
+fn the_journal_of_version_0_3_restores_what_a_power_loss_took() {
+    goes_on(unpack("0.3/power-loss", Layout::of(1)));
+}
+
+#[test]
+fn an_encrypted_store_of_version_0_3_goes_on_after_a_power_loss() {
+    let layout = Layout { jetstream: "key: secret".to_owned(), ..Layout::of(1) };
+    goes_on(unpack("0.3/encrypted", layout));
+}
+
+#[test]
+fn a_killed_cluster_of_version_0_3_goes_on() {
+    goes_on(unpack("0.3/cluster", Layout::of(3)));
+}
+
 /// Returns servers that have the directories of an archive, and do not run yet.
 fn unpack(name: &str, layout: Layout) -> Cluster {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/jetstream_cluster/data");
