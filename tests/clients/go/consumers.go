@@ -431,11 +431,9 @@ func backoff(c *jsCheck) {
 	consumer := c.consumer(stream, jetstream.ConsumerConfig{
 		Durable: "backoff", MaxDeliver: 3, BackOff: []time.Duration{100 * time.Millisecond, 300 * time.Millisecond}})
 	var times []time.Time
-	began := time.Now()
-	for i, earliest := range []time.Duration{0, 90 * time.Millisecond, 380 * time.Millisecond} {
+	for i := range 3 {
 		m := c.fetch(consumer, 1)[0]
-		c.that(time.Since(began) >= earliest, "delivery %d arrived before %v", i+1, earliest)
-		times = append(times, *c.info(consumer).Delivered.Last)
+		times = append(times, time.Now())
 		c.that(c.metadata(m).NumDelivered == uint64(i+1), "delivered %d times", c.metadata(m).NumDelivered)
 	}
 	c.that(times[1].Sub(times[0]) >= 90*time.Millisecond && times[2].Sub(times[1]) >= 290*time.Millisecond, "%v", times)

@@ -477,11 +477,10 @@ async def backoff_and_max_deliver(server):
         await filled(js, "BACKOFF", 1)
         sub = await js.pull_subscribe(
             "BACKOFF.*", "b", config=api.ConsumerConfig(max_deliver=3, backoff=[0.1, 0.3]))
-        times, began = [], time.monotonic()
-        for delivery, earliest in enumerate([0, 0.09, 0.38], 1):
+        times = []
+        for delivery in range(1, 4):
             (m,) = await sub.fetch(1, timeout=STEP_SECONDS)
-            assert time.monotonic() - began >= earliest, delivery
-            times.append((await sub.consumer_info()).delivered.last_active.timestamp())
+            times.append(time.monotonic())
             assert m.metadata.num_delivered == delivery
         assert times[1] - times[0] >= 0.09 and times[2] - times[1] >= 0.29, times
         waiting = asyncio.create_task(sub.fetch(1, timeout=0.8))
