@@ -68,8 +68,8 @@ impl Raft {
         self.election_due = self.election_due.min(now + self.parameters.transfer_timeout);
     }
 
-    /// Leaves the first election to a member that the layer above prefers, for one election
-    /// timeout.
+    /// Does not campaign for one election timeout. The layer above thereby leaves the first
+    /// election to a member that it prefers.
     pub fn postpone_campaign(&mut self, now: Time) {
         self.election_due = now + self.random.between(self.parameters.election_timeout);
     }

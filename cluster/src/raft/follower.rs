@@ -64,7 +64,7 @@ struct CatchUp {
     /// Bytes received since the request.
     received: usize,
     requested_at: Time,
-    /// When the catch-up last made progress, or when its first entry can arrive.
+    /// When the catch-up last made progress.
     progress: Time,
     /// See [`Raft::record_transfers`].
     others_progress: Time,
@@ -110,7 +110,11 @@ impl Follower {
     pub(super) fn deadline(&self, parameters: &Parameters) -> Time {
         let gap = self.gap.map_or(Time::MAX, |(_, due)| due);
         let gap = self.pre_vote.as_ref().map_or(gap, |pre_vote| gap.min(pre_vote.repeat_due));
-        self.catch_up.as_ref().map_or(gap, |catch_up| gap.min(catch_up.stalled_at(parameters)))
+        self.stalled_at(parameters).map_or(gap, |stalled_at| gap.min(stalled_at))
+    }
+
+    fn stalled_at(&self, parameters: &Parameters) -> Option<Time> {
+        self.catch_up.as_ref()?.stalled_at(self.leader_seen()?, parameters)
     }
 
     pub(super) fn stop_catch_up(&mut self, effects: &mut Effects) {
@@ -146,28 +150,26 @@ impl Follower {
 }
 
 impl CatchUp {
-    /// Whether a Go leader has sent one window, after which it may wait for a new request.
-    fn has_full_window(&self, parameters: &Parameters) -> bool {
-        self.received > parameters.catch_up_window && !self.is_continuous
-    }
-
-    /// Returns how long the reply to the next request may queue behind entries of this request. A
-    /// Go leader may have sent a second window, which takes as long as the first.
-    fn time_in_transit(&self, parameters: &Parameters) -> Time {
-        if !self.has_full_window(parameters) {
-            return Time::ZERO;
+    /// Returns when the catch-up counts as stalled, or `None` while its entries may be on their
+    /// way. A new request would discard those entries.
+    fn stalled_at(&self, leader_seen: Time, parameters: &Parameters) -> Option<Time> {
+        if self.received > parameters.catch_up_window && !self.is_continuous {
+            // After one window, a Go leader may wait for a new request, or have another window on
+            // its way. Only a pause that is long for this link tells the two cases apart.
+            let pause =
+                self.progress.saturating_sub(self.requested_at).max(parameters.reorder_wait);
+            if pause < parameters.catch_up_stall {
+                return Some(self.progress + pause);
+            }
         }
-        self.progress.saturating_sub(self.requested_at).min(parameters.catch_up_turn)
-    }
 
-    /// When the catch-up counts as stalled.
-    fn stalled_at(&self, parameters: &Parameters) -> Time {
-        if self.has_full_window(parameters) {
-            return self.progress + parameters.reorder_wait;
-        }
-        // A new request would discard the entries that are on their way.
         let waited_until = self.others_progress.min(self.progress + parameters.catch_up_turn);
-        self.progress.max(waited_until) + parameters.catch_up_stall
+        let due = self.progress.max(waited_until) + parameters.catch_up_stall;
+        if self.is_continuous {
+            return Some(due);
+        }
+        // A Go leader sends its window at once, so only a later heartbeat shows an empty link.
+        (due <= leader_seen).then_some(leader_seen)
     }
 }
 
@@ -178,6 +180,14 @@ impl Raft {
         if let Role::Follower(Follower { catch_up: Some(catch_up), .. }) = &mut self.role {
             catch_up.others_progress = received_at;
             catch_up.is_continuous = is_continuous;
+        }
+    }
+
+    /// Tells a member that messages of its snapshot have arrived from `source`. If that server is
+    /// the leader, its heartbeats may wait behind those messages, so the election timer restarts.
+    pub fn record_fetched_from(&mut self, source: PeerId, now: Time) {
+        if self.leader() == Some(source) {
+            self.restart_election_timer(now);
         }
     }
 
@@ -231,7 +241,10 @@ impl Raft {
                 return;
             }
         }
-        if !caught_up && !self.follow(entry.leader, reply.as_ref(), now, effects) {
+        if caught_up {
+            // On a slow link, the leader's heartbeats wait behind these entries.
+            self.restart_election_timer(now);
+        } else if !self.follow(entry.leader, reply.as_ref(), now, effects) {
             return;
         }
 
@@ -288,10 +301,15 @@ impl Raft {
 
         follower.leader =
             Some(KnownLeader { id, reply: reply.clone(), last_seen: now, shard: None });
-        if !self.transfer {
-            self.election_due = now + self.random.between(self.parameters.election_timeout);
-        }
+        self.restart_election_timer(now);
         self.may_reply(id, now, effects)
+    }
+
+    /// Postpones the campaign after a message of the leader, unless this member is its successor.
+    fn restart_election_timer(&mut self, now: Time) {
+        if !self.transfer {
+            self.postpone_campaign(now);
+        }
     }
 
     /// Handles an entry from the leader: appends it, finds it already in the log, or buffers it for
@@ -505,8 +523,6 @@ impl Raft {
         let Some(leader) = &follower.leader else { return };
         let to = leader.reply.clone();
 
-        let previous = follower.catch_up.as_ref();
-        let in_transit = previous.map_or(Time::ZERO, |it| it.time_in_transit(&self.parameters));
         follower.stop_catch_up(effects);
         let inbox = inbox("$NRG.CR.", &mut self.random);
         effects.events.push(Event::Subscribe(inbox.clone()));
@@ -516,7 +532,7 @@ impl Raft {
             reached: last.index,
             received: 0,
             requested_at: now,
-            progress: now + in_transit,
+            progress: now,
             others_progress: Time::ZERO,
             is_continuous: false,
         });
@@ -531,7 +547,7 @@ impl Raft {
         let Role::Follower(follower) = &self.role else { return };
         let gap = follower.gap.is_some_and(|(_, due)| due <= now);
         let catch_up = follower.catch_up.as_ref();
-        let stalled = catch_up.is_some_and(|request| request.stalled_at(&self.parameters) <= now);
+        let stalled = follower.stalled_at(&self.parameters).is_some_and(|due| due <= now);
         let from = catch_up.map_or(self.log.last(), |request| self.resume_position(request));
         let last = from.index;
         if stalled && !gap && catch_up.is_some_and(|request| request.target <= last) {

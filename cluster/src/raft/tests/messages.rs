@@ -210,27 +210,31 @@ fn a_follower_asks_for_what_it_missed_and_is_current_when_it_has_it() {
 }
 
 #[test]
-fn a_request_after_a_slow_window_waits_for_the_entries_in_transit() {
-    let mut group = member();
-    let requests_within = |group: &mut Group, seconds: u32| {
-        for _ in 0..seconds {
-            hear(group, heartbeat(B, 1, (1, 100), 0), None);
-            group.run(Duration::from_secs(1));
-        }
+fn a_catch_up_from_a_go_leader_is_not_interrupted_at_any_link_speed() {
+    let requests_until_heartbeat = |group: &mut Group, milliseconds: u64| {
+        group.run(Duration::from_millis(milliseconds));
+        hear(group, heartbeat(B, 1, (1, 100), 0), None);
+        group.run(Duration::from_millis(25));
         Vec::from_iter(responses(group).into_iter().filter_map(|(_, inbox)| inbox))
     };
 
-    // The window of 2 MiB takes four seconds.
-    let mut inboxes = Vec::new();
-    for index in 0..4 {
-        inboxes.extend(requests_within(&mut group, 1));
-        let large = vec![Entry { kind: EntryKind::Normal, data: vec![0; 512 << 10].into() }];
-        hear(&mut group, entry(B, 1, (index.min(1), index), large), inboxes.first().cloned());
-    }
-    assert_eq!((inboxes.len(), last(&group)), (1, Position::new(1, 4)));
+    // Milliseconds for each entry, and the pause after which the rest must be requested.
+    for (interval, pause) in [(1, 200), (25, 500), (100, 1500), (1000, 2000), (3500, 2000)] {
+        let mut group = member();
+        let inboxes = requests_until_heartbeat(&mut group, 0);
+        assert_eq!(inboxes.len(), 1);
 
-    assert_eq!(requests_within(&mut group, 5).len(), 1);
-    assert_eq!(requests_within(&mut group, 2).len(), 1, "a lost request is still repeated");
+        // The leader's heartbeats wait behind these three windows.
+        for index in 0..12 {
+            group.run(Duration::from_millis(interval));
+            let large = vec![Entry { kind: EntryKind::Normal, data: vec![0; 512 << 10].into() }];
+            hear(&mut group, entry(B, 1, (index.min(1), index), large), inboxes.first().cloned());
+        }
+        assert_eq!(last(&group), Position::new(1, 12), "{interval} ms");
+
+        assert_eq!(requests_until_heartbeat(&mut group, pause).len(), 1, "{interval} ms");
+        assert_eq!(requests_until_heartbeat(&mut group, 2000).len(), 1, "a lost request");
+    }
 }
 
 #[test]

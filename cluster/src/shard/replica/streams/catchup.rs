@@ -341,12 +341,15 @@ impl StreamReplica {
     }
 
     /// Keeps a message of the catch-up until it can be stored, unless too many wait.
-    pub(crate) fn catch_up_received(&mut self, message: &Incoming, cx: &ClusterContext<'_>) {
+    pub(crate) fn catch_up_received(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
         if let Some(catch_up) = self.phase.catch_up_mut().filter(|it| it.bytes < MAX_KEPT_BYTES) {
             catch_up.due = now + STALLED_AFTER;
             if !message.reply.is_empty() {
                 cx.groups.windows().record_received(now);
+                if let Some(source) = catch_up.source {
+                    cx.with_raft(self.id, |raft, now, _| raft.record_fetched_from(source, now));
+                }
             }
             if !catch_up.is_repair()
                 && let Some(unfetched) = Unfetched::decode(&message.payload, now)
@@ -697,6 +700,31 @@ mod tests {
         }
         cluster.mute(&[]);
         assert_eq!(cluster.content("S"), numbers(0..10));
+    }
+
+    #[test]
+    fn a_replica_keeps_a_leader_whose_heartbeats_wait_behind_the_catch_up() {
+        let (mut cluster, away) = catching_up();
+        let has_leader = |cluster: &TestCluster| {
+            let shard = cluster.cluster_of(away);
+            let id = shard.work.stalled.first().expect("a catch-up");
+            shard.groups.raft(*id).expect("its group").leader().is_some()
+        };
+        let requests = cluster.subscribe_as_system(away, "$JSC.SYNC.>");
+        cluster.fill(10..11);
+        cluster.seconds(4);
+        let inbox = text(&cluster.take(requests).pop().expect("a request").reply);
+        let group = cluster.assignment("S").group.name;
+        cluster.drop_messages(&format!("$NRG.AE.{group}"), Some(away));
+
+        for first in 1..10 {
+            let gap = StreamOp::Gap { first, count: 1 }.encode().expect("an entry");
+            cluster.publish_as_system(away, &inbox, "acknowledgements", &gap);
+            cluster.seconds(2);
+            assert!(has_leader(&cluster), "after {first} messages");
+        }
+        assert!(cluster.take(requests).is_empty());
+        cluster.wait_until("a silent leader is given up", |cluster| !has_leader(cluster));
     }
 
     #[test]
