@@ -37,6 +37,9 @@ use std::collections::VecDeque;
 
 /// How long a replica waits for the next message before it asks again.
 const STALLED_AFTER: Time = Time::from_secs(3);
+/// The same for a Go server that has begun to send, as on a Go replica. Up to 64 MiB may be in
+/// transit, and the reply to a new request would wait behind those bytes.
+const GO_STALLED_AFTER: Time = Time::from_secs(30);
 /// How long a replica waits before it asks again when a catch-up has ended early.
 const RETRY_INTERVAL: Time = Time::from_millis(250);
 /// How often the progress of a long catch-up is logged.
@@ -103,10 +106,18 @@ pub(crate) struct CatchUp {
     source: Option<PeerId>,
     /// When to ask again.
     due: Time,
+    /// How long a Go server may be silent. The value doubles with each request to one leader, and
+    /// is [`GO_STALLED_AFTER`] once messages have arrived.
+    go_timeout: Time,
     reported: Time,
 }
 
 impl CatchUp {
+    /// Returns the peer that has got the open request, if that peer is a Go server.
+    fn go_source(&self, cx: &ClusterContext<'_>) -> Option<PeerId> {
+        self.source.filter(|peer| cx.nodes.get(*peer).is_some_and(|node| !node.is_ours()))
+    }
+
     /// Whether messages were received that do not count as stored yet.
     pub(crate) fn has_messages(&self) -> bool {
         !self.messages.is_empty() || self.has_job
@@ -330,6 +341,10 @@ impl StreamReplica {
             catch_up.repair.is_some() || cx.out.has_literal_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
         catch_up.source = source.filter(|_| is_seen);
+        if catch_up.go_source(cx).is_some() {
+            catch_up.go_timeout = (catch_up.go_timeout * 2).clamp(STALLED_AFTER, GO_STALLED_AFTER);
+            catch_up.due = cx.time + catch_up.go_timeout;
+        }
 
         catch_up.inbox.push_str("$JSC.R.");
         cx.random.append_name(8, &mut catch_up.inbox);
@@ -340,6 +355,18 @@ impl StreamReplica {
         cx.out.send(system, self.id.client(), Outgoing::request(&subject, &catch_up.inbox, &json));
     }
 
+    /// Asks a new leader for what is missing. A Go server keeps sending after it has lost the lead,
+    /// so its transfer gets [`STALLED_AFTER`] to continue.
+    pub(super) fn catch_up_from(&mut self, leader: PeerId, cx: &mut ClusterContext<'_>) {
+        let Some(catch_up) = self.phase.catch_up_mut() else { return };
+        let may_continue = std::mem::take(&mut catch_up.go_timeout) == GO_STALLED_AFTER
+            && catch_up.go_source(cx).is_some_and(|it| it == leader || cx.nodes.is_online(it));
+        catch_up.due = catch_up.due.min(cx.time + STALLED_AFTER);
+        if !may_continue && leader != cx.own {
+            self.request_catch_up(cx);
+        }
+    }
+
     /// Keeps a message of the catch-up until it can be stored, unless too many wait.
     pub(crate) fn catch_up_received(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
@@ -347,6 +374,10 @@ impl StreamReplica {
             catch_up.due = now + STALLED_AFTER;
             if !message.reply.is_empty() {
                 cx.groups.windows().record_received(now);
+                if catch_up.go_source(cx).is_some() {
+                    catch_up.go_timeout = GO_STALLED_AFTER;
+                    catch_up.due = now + GO_STALLED_AFTER;
+                }
                 if let Some(source) = catch_up.source {
                     cx.with_raft(self.id, |raft, now, _| raft.record_fetched_from(source, now));
                 }

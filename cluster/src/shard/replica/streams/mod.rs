@@ -283,8 +283,8 @@ impl StreamReplica {
             }
             GroupEvent::Leader(leader) => {
                 self.leader = leader;
-                if leader.is_some_and(|leader| leader != cx.own) {
-                    self.request_catch_up(cx);
+                if let Some(leader) = leader {
+                    self.catch_up_from(leader, cx);
                 }
             }
             // The assignment decides whether the replica is removed.
