@@ -113,7 +113,7 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Returns the peer that has got the open request, if that peer is a Go server.
+    /// Returns the peer that has got the open request, unless that peer is known to be ours.
     fn go_source(&self, cx: &ClusterContext<'_>) -> Option<PeerId> {
         self.source.filter(|peer| cx.nodes.get(*peer).is_some_and(|node| !node.is_ours()))
     }
@@ -653,7 +653,7 @@ mod tests {
     use crate::shard::tests::operator::assert_has;
     use crate::shard::tests::rejoin::catching_up;
     use crate::shard::tests::script::{SECOND, numbers, text};
-    use crate::shard::tests::test_cluster::TestCluster;
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
 
     use serde_json::json;
 
@@ -756,6 +756,43 @@ mod tests {
         }
         assert!(cluster.take(requests).is_empty());
         cluster.wait_until("a silent leader is given up", |cluster| !has_leader(cluster));
+    }
+
+    #[test]
+    fn a_transfer_from_a_go_server_outlasts_a_pause_and_a_change_of_leader() {
+        let mut profiles = vec![Profile { is_like_go: true, ..Profile::default() }; 3];
+        profiles[2].is_like_go = false;
+        let mut cluster = TestCluster::of(profiles, Default::default(), 1);
+        cluster.add_stream(json!({}));
+        cluster.take_down(2);
+        cluster.fill(0..10);
+        cluster.outdate_log("S");
+        cluster.mute(&["$JSC.SYNC."]);
+        let requests = cluster.subscribe_as_system(0, "$JSC.SYNC.>");
+        cluster.start(2);
+
+        // Unanswered requests are repeated after 3, 6 and 12 s.
+        cluster.seconds(14);
+        let inbox = text(&cluster.take(requests).pop().expect("a request").reply);
+        let send = |cluster: &mut TestCluster, first| {
+            let gap = StreamOp::Gap { first, count: 1 }.encode().expect("an entry");
+            cluster.publish_as_system(2, &inbox, "acknowledgements", &gap);
+        };
+        let requests_within = |cluster: &mut TestCluster, seconds| {
+            cluster.seconds(seconds);
+            cluster.take(requests).len()
+        };
+        assert_eq!(requests_within(&mut cluster, 5), 0);
+
+        send(&mut cluster, 1);
+        assert_eq!(requests_within(&mut cluster, 20), 0, "a pause");
+        let source = cluster.leader("S");
+        cluster.make_leader("S", 1 - source);
+        send(&mut cluster, 2);
+        assert_eq!(requests_within(&mut cluster, 28), 0, "the former leader sends");
+        assert_eq!(requests_within(&mut cluster, 4), 1, "the transfer has stopped");
+        cluster.make_leader("S", source);
+        assert_eq!(requests_within(&mut cluster, 4), 1, "the former leader is silent");
     }
 
     #[test]
