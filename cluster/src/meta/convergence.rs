@@ -137,7 +137,10 @@ pub fn reconcile(
         return None;
     }
 
-    if desired.term < request.term {
+    // A Go meta leader lists the reported members here, and a Go group leader waits until that list
+    // is complete. This server keeps no such list, so it must not pass on an outdated list.
+    let had_members = desired.unknown.remove("members");
+    if desired.term < request.term || had_members {
         // Record the new term first. Only requests made after the leader has seen it count.
         desired.id = new_id();
         desired.term = request.term;
@@ -601,6 +604,29 @@ mod tests {
     fn desired(peers: &[PeerId], scale_down: bool) -> Desired {
         let (id, cluster) = ("i1".to_owned(), "C".to_owned());
         Desired { id, cluster, peers: peers.to_vec(), scale_down, ..Desired::default() }
+    }
+
+    #[test]
+    fn a_change_that_a_go_meta_leader_began_loses_only_its_list_of_members() {
+        let json = br#"{"name":"S-R1F-x","peers":["aaaaaaaa","bbbbbbbb"],"store":"file",
+            "desired":{"id":"i1","term":1,"peers":["bbbbbbbb"],"members":["aaaaaaaa"],"x":1}}"#;
+        let begun = Group::decode(json).expect("a group");
+        let report = |group: &Group, id: &str| {
+            let request = Reconcile {
+                id: id.to_owned(),
+                term: 1,
+                meta_peers: Some(vec![A, B]),
+                members: Some(vec![A, B]),
+                ..Reconcile::default()
+            };
+            reconcile(group, 1, &request, true, &mut || "i2".to_owned())
+        };
+
+        let next = report(&begun, "i1").expect("a new assignment");
+        let text = String::from_utf8(next.encode()).expect("JSON");
+        assert!(!text.contains("members") && text.contains(r#""x":1"#), "{text}");
+        assert_eq!(next.peers, begun.peers);
+        assert!(report(&next, "i2").is_none());
     }
 
     /// Lets a stream's leader and the meta leader do their steps until nothing is left to do, with

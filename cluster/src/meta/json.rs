@@ -14,6 +14,15 @@ pub(crate) struct Fields<'a>(Vec<(String, &'a [u8])>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unknown(Vec<(String, Box<[u8]>)>);
 
+impl Unknown {
+    /// Removes a field. Returns whether the field was present.
+    pub(crate) fn remove(&mut self, name: &str) -> bool {
+        let before = self.0.len();
+        self.0.retain(|(own, _)| !own.eq_ignore_ascii_case(name));
+        self.0.len() < before
+    }
+}
+
 impl<'a> Fields<'a> {
     pub(crate) fn of(json: &'a [u8]) -> Result<Fields<'a>, Malformed> {
         let end = check_next(json, 0).map_err(|error| Malformed(error.to_string()))?;
