@@ -39,7 +39,7 @@ use std::collections::VecDeque;
 const STALLED_AFTER: Time = Time::from_secs(3);
 /// The same for a Go server that has begun to send, as on a Go replica. Up to 64 MiB may be in
 /// transit, and the reply to a new request would wait behind those bytes.
-const GO_STALLED_AFTER: Time = Time::from_secs(30);
+const GO_STALLED_AFTER: Time = Time::from_secs(10);
 /// How long a replica waits before it asks again when a catch-up has ended early.
 const RETRY_INTERVAL: Time = Time::from_millis(250);
 /// How often the progress of a long catch-up is logged.
@@ -771,8 +771,8 @@ mod tests {
         let requests = cluster.subscribe_as_system(0, "$JSC.SYNC.>");
         cluster.start(2);
 
-        // Unanswered requests are repeated after 3, 6 and 12 s.
-        cluster.seconds(14);
+        // Unanswered requests are repeated after 3, 6 and 10 s.
+        cluster.seconds(13);
         let inbox = text(&cluster.take(requests).pop().expect("a request").reply);
         let send = |cluster: &mut TestCluster, first| {
             let gap = StreamOp::Gap { first, count: 1 }.encode().expect("an entry");
@@ -782,14 +782,14 @@ mod tests {
             cluster.seconds(seconds);
             cluster.take(requests).len()
         };
-        assert_eq!(requests_within(&mut cluster, 5), 0);
+        assert_eq!(requests_within(&mut cluster, 4), 0);
 
         send(&mut cluster, 1);
-        assert_eq!(requests_within(&mut cluster, 20), 0, "a pause");
+        assert_eq!(requests_within(&mut cluster, 8), 0, "a pause");
         let source = cluster.leader("S");
         cluster.make_leader("S", 1 - source);
         send(&mut cluster, 2);
-        assert_eq!(requests_within(&mut cluster, 28), 0, "the former leader sends");
+        assert_eq!(requests_within(&mut cluster, 8), 0, "the former leader sends");
         assert_eq!(requests_within(&mut cluster, 4), 1, "the transfer has stopped");
         cluster.make_leader("S", source);
         assert_eq!(requests_within(&mut cluster, 4), 1, "the former leader is silent");
