@@ -109,6 +109,8 @@ pub(crate) struct CatchUp {
     /// How long a Go server may be silent. The value doubles with each request to one leader, and
     /// is [`GO_STALLED_AFTER`] once messages have arrived.
     go_timeout: Time,
+    /// A Go server has sent messages for the open request.
+    has_go_transfer: bool,
     reported: Time,
 }
 
@@ -341,6 +343,7 @@ impl StreamReplica {
             catch_up.repair.is_some() || cx.out.has_literal_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
         catch_up.source = source.filter(|_| is_seen);
+        catch_up.has_go_transfer = false;
         if catch_up.go_source(cx).is_some() {
             catch_up.go_timeout = (catch_up.go_timeout * 2).clamp(STALLED_AFTER, GO_STALLED_AFTER);
             catch_up.due = cx.time + catch_up.go_timeout;
@@ -359,7 +362,8 @@ impl StreamReplica {
     /// so its transfer gets [`STALLED_AFTER`] to continue.
     pub(super) fn catch_up_from(&mut self, leader: PeerId, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
-        let may_continue = std::mem::take(&mut catch_up.go_timeout) == GO_STALLED_AFTER
+        catch_up.go_timeout = Time::ZERO;
+        let may_continue = catch_up.has_go_transfer
             && catch_up.go_source(cx).is_some_and(|it| it == leader || cx.nodes.is_online(it));
         catch_up.due = catch_up.due.min(cx.time + STALLED_AFTER);
         if !may_continue && leader != cx.own {
@@ -375,6 +379,7 @@ impl StreamReplica {
             if !message.reply.is_empty() {
                 cx.groups.windows().record_received(now);
                 if catch_up.go_source(cx).is_some() {
+                    catch_up.has_go_transfer = true;
                     catch_up.go_timeout = GO_STALLED_AFTER;
                     catch_up.due = now + GO_STALLED_AFTER;
                 }
@@ -792,7 +797,7 @@ mod tests {
         assert_eq!(requests_within(&mut cluster, 8), 0, "the former leader sends");
         assert_eq!(requests_within(&mut cluster, 4), 1, "the transfer has stopped");
         cluster.make_leader("S", source);
-        assert_eq!(requests_within(&mut cluster, 4), 1, "the former leader is silent");
+        assert_eq!(requests_within(&mut cluster, 1), 1, "the former leader is silent");
     }
 
     #[test]
