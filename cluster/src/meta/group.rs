@@ -211,6 +211,16 @@ impl Group {
         Some(Group { scale_up: true, preferred, ..self.clone() })
     }
 
+    /// The preferred leader of a new log. A change in progress has its own preference.
+    pub fn first_leader(&self) -> Option<PeerId> {
+        self.desired.as_ref().map_or(self.preferred, |desired| desired.preferred)
+    }
+
+    /// The peer whose data new peers wait for. New peers are listed last.
+    pub fn source(&self) -> Option<PeerId> {
+        self.first_leader().or(self.peers.first().copied())
+    }
+
     /// The cluster when the current change is complete.
     pub fn target_cluster(&self) -> &str {
         self.desired.as_ref().map_or(&self.cluster, |desired| &desired.cluster)

@@ -231,7 +231,7 @@ impl Assets {
         group: &Group,
         cx: &ClusterContext<'_>,
     ) {
-        let preferred = group.desired.as_ref().map_or(group.preferred, |desired| desired.preferred);
+        let preferred = group.first_leader();
         let replicated = Replicated {
             asset,
             local,
@@ -239,8 +239,7 @@ impl Assets {
             leads: None,
             is_preferred: preferred == Some(cx.own),
             prefers_other: preferred.is_some_and(|peer| peer != cx.own && cx.nodes.is_online(peer)),
-            // New peers are listed last.
-            source: preferred.or(group.peers.first().copied()),
+            source: group.source(),
             has_had_leader: false,
             led: LedTerm::default(),
         };

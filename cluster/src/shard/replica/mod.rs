@@ -647,7 +647,10 @@ fn open_group(
     // as the other logs. After a restart the assignment may be old, so wait for that peer only if
     // it still belongs to the group.
     let can_wait = !is_starting || group.preferred.is_some_and(|peer| group.has(peer));
-    config.joining = group.scale_up && group.preferred != Some(cx.own) && can_wait;
+    // A Go meta leader begins a change without clearing the `scale_up` of the previous change.
+    let is_sole_source = group.peers == [cx.own] && group.source() == Some(cx.own);
+    config.joining =
+        group.scale_up && group.preferred != Some(cx.own) && can_wait && !is_sole_source;
     config.has_only_state = group.scale_up && group.preferred == Some(cx.own);
 
     cx.groups.open(id, config, Opening::new(id, options, cx.now));

@@ -328,6 +328,29 @@ pub(crate) fn begin_stream_change(cluster: &mut TestCluster, servers: &[usize], 
     cluster.propose_to_meta(&Op::UpdateStream(new));
 }
 
+/// A Go meta leader keeps the `scale_up` of an earlier move. The only replica took itself for a new
+/// peer, and waited for its own data.
+#[test]
+fn a_single_replica_leads_a_change_that_begins_with_an_outdated_scale_up() {
+    for (replicas, is_preferred) in [(1, true), (1, false), (3, true), (3, false)] {
+        let mut cluster = filled(1);
+        let host = hosts(&cluster)[0];
+        let targets = if replicas == 1 { vec![(host + 1) % 3] } else { vec![0, 1, 2] };
+        let old = cluster.assignment("S");
+        let mut group = Group { scale_up: true, ..desiring(&old.group, &targets, replicas) };
+        group.desired.as_mut().expect("a change").preferred =
+            is_preferred.then_some(old.group.peers[0]);
+        let mut config = old.stream.config.clone();
+        config.num_replicas = replicas as i64;
+        let mut new = old.with_group(group);
+        new.stream = Proposed::new(config);
+
+        cluster.propose_to_meta(&Op::UpdateStream(new));
+        assert_nothing_is_lost(&mut cluster);
+        assert_eq!(hosts(&cluster), targets);
+    }
+}
+
 /// A leader of version 2.14 had handed over a moving stream and dropped the old peers from its RAFT
 /// group. Its successor had them unassigned while the consumer still needed them.
 #[test]
