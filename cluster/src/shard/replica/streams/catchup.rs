@@ -797,7 +797,8 @@ mod tests {
         assert_eq!(requests_within(&mut cluster, 8), 0, "the former leader sends");
         assert_eq!(requests_within(&mut cluster, 4), 1, "the transfer has stopped");
         cluster.make_leader("S", source);
-        assert_eq!(requests_within(&mut cluster, 1), 1, "the former leader is silent");
+        // The replica asks at the election, and again when the new leader has subscribed.
+        assert_eq!(requests_within(&mut cluster, 1), 2, "the former leader is silent");
     }
 
     #[test]
