@@ -24,28 +24,30 @@ use sublist::subject::match_literal;
 #[path = "../../jetstream/src/shard/tests/requests.rs"]
 mod requests;
 
-const INBOX: &str = "inbox";
+/// The prefix of reply subjects. Each step has its own subject, because a pull outlives its step.
+const INBOX: &str = "inbox.";
 const STEPS: usize = 300;
 
 #[derive(Default)]
 struct World {
     subscriptions: Vec<(String, Target)>,
+    /// The reply subject of the current step, and the payloads sent to that subject.
+    reply: String,
     responses: Vec<Vec<u8>>,
 }
 
 impl Host for World {
     fn send(&mut self, _: &str, _: ClientId, message: Outgoing<'_>) -> bool {
-        let is_seen = message.to == INBOX.as_bytes();
-        if is_seen {
+        if message.to == self.reply.as_bytes() {
             self.responses.push(message.payload.to_vec());
         }
-        is_seen
+        message.to.starts_with(INBOX.as_bytes())
     }
 
     fn send_system(&mut self, _: &str, _: &[u8]) {}
 
     fn has_interest(&self, _: &str, subject: &[u8]) -> bool {
-        subject == INBOX.as_bytes()
+        subject.starts_with(INBOX.as_bytes())
     }
 
     fn subscribe(&mut self, _: &str, _: ClientId, subject: &str, _: Option<&str>, target: Target) {
@@ -61,7 +63,7 @@ impl Host for World {
     }
 
     fn watch(&mut self, _: &str, delivery: Option<Delivery<'_>>, _: Watcher) -> bool {
-        delivery.is_some_and(|delivery| delivery.subject == INBOX)
+        delivery.is_some_and(|delivery| delivery.subject.starts_with(INBOX))
     }
 
     fn log(&mut self, _: Level, _: &str) {}
@@ -149,10 +151,11 @@ fuzz_target!(|input: &[u8]| {
         };
         let message = Choices(&mut choose).message();
         let before = counts(&js.totals());
+        world.reply = format!("{INBOX}{step}");
         world.responses.clear();
         let incoming = Incoming {
             subject: Bytes::copy_from_slice(message.subject.as_bytes()),
-            reply: Bytes::from_static(INBOX.as_bytes()),
+            reply: Bytes::from(world.reply.clone()),
             header: Bytes::copy_from_slice(message.header.as_bytes()),
             payload: Bytes::copy_from_slice(&message.body),
         };
