@@ -69,6 +69,12 @@ interventions! {
          import covers",
         "import those subjects too";
 
+    /// See [`Reach::remove_from_delivery`](crate::stream::Reach::remove_from_delivery).
+    DeliveredHeader = "delivered_header",
+        "A stream got a consumer's delivery without its rollup or schedule headers, because they act \
+         on other subjects",
+        "copy the messages with a source or with republish";
+
     /// JetStream reads the subject of a rollup, a direct get or a consumer's creation as a filter.
     UncoveredWildcard = "uncovered_wildcard",
         "A message was not passed on through an import, because its subject has > where the import \

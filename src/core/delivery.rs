@@ -838,6 +838,21 @@ impl Fanout {
         share: Share<'_>,
     ) -> bool {
         let account = endpoint.client.account();
+        let owned = if message.header_len > 0 && endpoint.stores() && message.is_delivery() {
+            imports::without_reach(account, message)
+        } else {
+            None
+        };
+        let (confined, mut confined_share);
+        let (message, share): (&Message<'_>, Share<'_>) = match &owned {
+            None => (message, share),
+            Some(owned) => {
+                confined = owned.instead_of(message);
+                confined_share = || owned.payload();
+                (&confined, &mut confined_share)
+            }
+        };
+
         let concealed = message.concealed_from(Listener::Internal(endpoint), account, origin);
         let message = concealed.as_ref().unwrap_or(message);
 

@@ -349,7 +349,9 @@ fn a_forged_delivery_is_kept_from_wildcard_subscribers_of_other_servers() {
         r> RS+ X cmd.*
         leaf l H {"user":"l","pass":"p"}
         l> LMSG cmd.read $JS.ACK.S.C.1.1.1.1.0@cmd.delete 1|x
-        r< RMSG X cmd.read 1|x"#);
+        r< RMSG X cmd.read 1|x
+        l> LMSG cmd.read $JS.ACK.S.C.1.1.1.1.0@*.> 1|y
+        r< RMSG X cmd.read 1|y"#);
 }
 
 /// The JetStream API and the system account took the subject shown by a delivery for the request,

@@ -4,12 +4,15 @@
 //! the stream does not know the import. So that server lists the imported subjects in
 //! `Nats-Request-Info`, which every import replaces and no stream stores, and the stream decides. A
 //! publisher who makes up such a list only restricts itself.
+//!
+//! A consumer's delivery has no such reach at all; see [`Reach::remove_from_delivery`].
 
 use super::publish_headers::{PublishHeaders, given};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::StreamConfig;
+use crate::headers;
 use serde::Deserialize;
-use sublist::subject::Tokenized;
+use sublist::subject::{Tokenized, subject_has_wildcard};
 
 /// The most imports in a list. A rollup compares each with every subject of the stream.
 const MAX_IMPORTS: usize = 32;
@@ -45,6 +48,29 @@ impl<'a> Reach<'a> {
             }
         }
         (whole_stream || !subjects.is_empty()).then_some(Reach { whole_stream, subjects })
+    }
+
+    /// Returns the header of a delivery without the fields that act on other subjects than `subject`,
+    /// or `None` if the header has no such field.
+    ///
+    /// Those fields were permitted for the consumer's stream. Whoever creates a consumer chooses the
+    /// next stream, and needs no right to publish to that stream.
+    pub fn remove_from_delivery(header: &[u8], subject: &[u8]) -> Option<Vec<u8>> {
+        let fields = PublishHeaders::parse(header);
+        let reach = Reach::of_fields(&fields);
+        // A rollup reads its subject as a filter.
+        let rolls_up_others = reach.as_ref().is_some_and(|reach| reach.whole_stream)
+            || (given(fields.rollup).is_some() && subject_has_wildcard(subject));
+        if reach.is_none() && !rolls_up_others {
+            return None;
+        }
+
+        let mut header = header.to_vec();
+        headers::remove_with_prefix(&mut header, headers::SCHEDULE);
+        if rolls_up_others {
+            headers::remove(&mut header, headers::ROLLUP);
+        }
+        Some(header)
     }
 
     /// Selects the subjects of imports that a stream needs for its decision. Of too many, the first

@@ -660,7 +660,7 @@ pub(super) fn through_stream_import<'a, 'o>(
 
 /// Whether a subject that matches `imported` covers further subjects if JetStream reads it as a
 /// filter. In a publish, `>` is an ordinary token, which `*` matches.
-fn is_wider_than(subject: &[u8], imported: &[u8]) -> bool {
+pub(super) fn is_wider_than(subject: &[u8], imported: &[u8]) -> bool {
     subject.contains(&b'>') && !is_subset_match(subject, imported)
 }
 
@@ -709,6 +709,16 @@ fn with_stream_imports(shadow: &Shadow, message: &Message<'_>) -> Option<OwnedMe
     let mut info = ClientInfo::in_account(&exporter.name);
     info.imports = Some(reach.select(subjects));
     Some(with_info(&shadow.importer, message, &info, false))
+}
+
+/// Returns the payload that a stream of `account` must get instead of the payload of a delivery, if
+/// the delivery's headers have a [`Reach`].
+#[cold]
+pub(super) fn without_reach(account: &Account, delivery: &Message<'_>) -> Option<OwnedMessage> {
+    let (header, rest) = delivery.payload_crlf.split_at(delivery.header_len);
+    let header = Reach::remove_from_delivery(header, delivery.shown_as())?;
+    account.intervene(Intervention::DeliveredHeader, delivery.shown_as());
+    Some(OwnedMessage::with_rest(&header, rest))
 }
 
 /// Returns a request that enters `account` with a `Nats-Request-Info` header.

@@ -6,11 +6,12 @@
 //! [marked](Origin::shows_forbidden). A receiver that listens on the shown subject gets a marked
 //! delivery as a publish on the routed subject. All other receivers get the delivery unchanged.
 
+use super::imports::is_wider_than;
 use super::{Message, Origin};
 use crate::core::account::Account;
 use crate::core::internal::Endpoint;
 use crate::core::subscription::Destination;
-use ::sublist::subject::match_literal;
+use ::sublist::subject::{match_literal, subject_has_wildcard, subjects_overlap};
 use jetstream::intervention::Intervention;
 
 /// What the reply subject of a delivery begins with.
@@ -79,9 +80,13 @@ impl<'a> Message<'a> {
     fn conceal(&self, listener: Listener<'_>, account: &Account) -> Option<Message<'a>> {
         let shown = self.shown?;
         let is_mistaken = match listener {
+            // The subscriber may be another server's stream, which reads wildcards as a filter.
+            Listener::Filter(filter) if subject_has_wildcard(filter) => {
+                subjects_overlap(shown.0, filter)
+            }
             Listener::Filter(filter) => match_literal(shown.0, filter),
             Listener::Internal(endpoint) => {
-                endpoint.stores() && endpoint.could_store(shown, self.routed_by())
+                endpoint.stores() && endpoint.could_mistake(shown, self.routed_by())
             }
         };
         if !is_mistaken {
@@ -99,7 +104,7 @@ impl<'a> Message<'a> {
         };
         !sender.service_imports().iter().any(|import| {
             matches!(&import.to, Destination::Service(import)
-                if import.exporter.id == exporter.id && match_literal(shown, &import.to))
+                if import.exporter.id == exporter.id && covers(&import.to, shown))
         })
     }
 
@@ -107,15 +112,18 @@ impl<'a> Message<'a> {
     pub(super) fn exceeds_stream_imports(&self, sender: &Account, importer: &Account) -> bool {
         let Some(shown) = self.other_subject() else { return false };
         let imports = importer.stream_imports();
-        !imports
-            .iter()
-            .any(|import| import.exporter.id == sender.id && match_literal(shown, &import.to))
+        !imports.iter().any(|import| import.exporter.id == sender.id && covers(&import.to, shown))
     }
 
     /// The shown subject, if it differs from the routed subject.
     fn other_subject(&self) -> Option<&'a [u8]> {
         self.shown.map(|shown| shown.0).filter(|shown| *shown != self.routed_by())
     }
+}
+
+/// Whether an import of `imported` would carry a publish on `subject` to a stream.
+fn covers(imported: &[u8], subject: &[u8]) -> bool {
+    match_literal(subject, imported) && !is_wider_than(subject, imported)
 }
 
 /// A receiver of a delivery.

@@ -6,6 +6,7 @@ use crate::core::delivery::{Kind, Message, Origin, Share, ShownSubject, is_admit
 use crate::core::message_trace::Tracer;
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
+use ::sublist::subject::subject_has_wildcard;
 use ::sublist::{Matches, SublistError};
 use eventloop::Stager;
 use jetstream::admission::{Cause, Receiver, Via};
@@ -243,10 +244,23 @@ impl Endpoint {
         self.options.receiver == Receiver::Stream
     }
 
-    /// Whether the stream could also hold a legitimate message under the subject that a delivery
-    /// shows.
-    pub(crate) fn could_store(&self, ShownSubject(shown): ShownSubject<'_>, routed: &[u8]) -> bool {
+    /// Whether a message that the stream stored under the subject that a delivery shows could replace
+    /// or imitate a legitimate message.
+    pub(crate) fn could_mistake(
+        &self,
+        ShownSubject(shown): ShownSubject<'_>,
+        routed: &[u8],
+    ) -> bool {
         let account = &self.client.account;
+        // Rollups, delete markers and counters read a stored subject as a filter.
+        if subject_has_wildcard(shown) {
+            return true;
+        }
+        // The sender could have the stored message delivered to any other stream of the account.
+        if account.definition().exports_consumer_creation() {
+            return true;
+        }
+
         let mut matches = Matches::new();
         account.sublist().match_into(shown, &mut matches);
         let is_own = |found: &Arc<Subscription>| match &found.to {

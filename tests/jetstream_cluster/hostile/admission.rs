@@ -3,6 +3,11 @@
 //! The cases are all causes, forms of import, receivers and paths. They are judged by their effect:
 //! nothing may change, except through a [delegation](is_delegation). In each form and on each path,
 //! an unrestricted user then proves that the receivers can be reached.
+//!
+//! [`content`] varies the subjects and headers of admitted messages, and [`system`] covers the
+//! receivers of the system account.
+
+mod content;
 
 use super::connection::Connection;
 use crate::across_links::single_leaf;
@@ -262,8 +267,12 @@ fn run(
     findings
 }
 
-#[test]
-fn nothing_changes_that_a_user_could_not_change_with_its_own_permissions() {
+/// Calls `run` for each path and form of import, and fails if `run` has findings. Only the hub's
+/// `accounts` have imports.
+fn on_every_path(
+    accounts: fn(bool) -> String,
+    run: impl Fn(&mut Client, (&Cluster, usize, &[String]), Import) -> Vec<String>,
+) {
     // Without strict requests, any JSON object is a valid purge request.
     let jetstream = "domain: hub, strict: false".to_owned();
     let layout = Layout { sizes: vec![2, 1], accounts: accounts(true), jetstream, ..Layout::of(0) };
@@ -289,6 +298,11 @@ fn nothing_changes_that_a_user_could_not_change_with_its_own_permissions() {
         }
     }
     assert!(findings.is_empty(), "{findings:#?}");
+}
+
+#[test]
+fn nothing_changes_that_a_user_could_not_change_with_its_own_permissions() {
+    on_every_path(accounts, run);
 }
 
 /// A source asked its origin to reset a consumer. Behind this prefix, that empty request was a valid

@@ -5,6 +5,7 @@ use crate::connections::in_turn;
 use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::{OwnedMessage, reaches_consumer_leader};
 use crate::core::subscription::is_too_deep;
+use ::sublist::subject::subject_has_wildcard;
 use cluster::links::forwarding::Detours;
 use cluster::links::gateways::replies::routed_reply;
 use jetstream::intervention::Intervention;
@@ -215,8 +216,11 @@ impl LinkInput for Leaf {
         if established.link.is_dialed_hub() {
             origin.detours = Detours::take(&mut origin.queues);
         }
-        origin.shows_forbidden |=
-            shown.is_some() && !established.rules.taken.allow_message(subject);
+        // Permissions read wildcards as ordinary tokens, but a stream may read them as a filter.
+        let is_restricted = || self.permissions.as_ref().is_some_and(|it| it.restrict_publish());
+        origin.shows_forbidden |= shown.is_some()
+            && (!established.rules.taken.allow_message(subject)
+                || (is_restricted() && subject_has_wildcard(subject)));
         let mut message = if is_mapped { received.routed_to(&mapped) } else { received };
         if !established.trust.allows(server.core(), &established.link, &message) {
             // The link stays: a wildcard subscription here draws the peer's own RAFT messages.
