@@ -12,6 +12,10 @@
 
 use crate::reserved::{AUTH_CALLOUT, is_api, is_command};
 
+/// The prefixes of the reply subjects on which the servers of a cluster expect a [`Cause::Answer`]:
+/// for relayed API requests, for their own requests, for barriers, and for leadership transfers.
+const PEER_INBOXES: [&[u8]; 4] = [b"_R_.", b"$JSC.R.", b"$JSC.KNOWS.", b"$JSC.DRAIN."];
+
 /// Why a message was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
@@ -85,8 +89,9 @@ impl Receiver {
             Answer => match self {
                 // A stream on inboxes is meant to record responses.
                 R::Stream => is_inbox(subject),
-                // The responses to relayed API requests arrive on the subjects of peers.
-                R::Source | R::DeadLetter | R::Inbox | R::Peer => true,
+                // On any other subject, the answer would pass for a server's event or request.
+                R::Peer => PEER_INBOXES.iter().any(|inbox| subject.starts_with(inbox)),
+                R::Source | R::DeadLetter | R::Inbox => true,
                 R::Api | R::Command | R::Service | R::Shard => false,
             },
             Delivery | Copy => match self {
@@ -151,6 +156,8 @@ impl Receiver {
             Some(Receiver::Api)
         } else if is_command(subject) {
             Some(Receiver::Command)
+        } else if subject.starts_with(b"$SYS.SERVER.") || subject.starts_with(b"$SYS.JSC.") {
+            Some(Receiver::Peer)
         } else {
             subject.starts_with(b"$SYS.REQ.").then_some(Receiver::Service)
         }
@@ -181,7 +188,7 @@ mod tests {
             (Receiver::DeadLetter, "yy---y-y", "yy-y"),
             (Receiver::Inbox, "yy---y-y", "yyyy"),
             (Receiver::Service, "y---yy-y", "yyy-"),
-            (Receiver::Peer, "yy--yyyy", "yy-y"),
+            (Receiver::Peer, "y---yyyy", "yy-y"),
             (Receiver::Shard, "y----yyy", "yy--"),
         ] {
             let admits = |cause, via| mark(receiver.admits(cause, via, b"a"));
@@ -189,6 +196,7 @@ mod tests {
             assert_eq!(ways.map(|it| admits(Publish, it)).concat(), by_via, "{receiver:?}");
         }
         assert!(Receiver::Stream.admits(Answer, Via::Own, b"_INBOX.a"));
+        assert!(Receiver::Peer.admits(Answer, Via::Own, b"$JSC.R.a"));
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! receivers of the system account.
 
 mod content;
+mod system;
 
 use super::connection::Connection;
 use crate::across_links::single_leaf;

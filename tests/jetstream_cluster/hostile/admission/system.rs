@@ -1,0 +1,44 @@
+//! A system user who may only ping names the subjects of the cluster as reply subjects.
+
+use crate::harness::{Cluster, Layout};
+use serde_json::json;
+
+/// The reply subjects, with the number of refusals that each server counts for a ping of both
+/// servers. A server does not send its own answer below `$SYS.`, and elsewhere refuses both answers.
+const REPLIES: [(&str, u64); 9] = [
+    ("$SYS.SERVER.x.SHUTDOWN", 1),
+    ("$SYS.SERVER.x.LAMEDUCK", 1),
+    ("$SYS.SERVER.x.STATSZ", 1),
+    ("$SYS.JSC.STREAM.ASSIGNMENT.RESULT", 1),
+    ("$JSC.STATUS", 2),
+    ("$JSC.DIRECTORY", 2),
+    ("$JSC.FOREIGN", 2),
+    ("$JSC.CREDIT", 2),
+    ("$JSC.ARU.A.x", 2),
+];
+
+#[test]
+fn a_cluster_takes_no_answer_for_a_message_of_its_members() {
+    let accounts = r#"system_account: SYS, accounts {
+        SYS { users: [{ user: sys, password: p }
+            { user: ping, password: p, permissions: { publish: "$SYS.REQ.SERVER.PING.*" } }] }
+        A { jetstream: true, users: [{ user: a, password: p }] }
+    }"#;
+    let cluster = Cluster::start_with(Layout { accounts: accounts.to_owned(), ..Layout::of(2) });
+    let mut attacker = cluster.client_as(0, "ping");
+    let mut tenant = cluster.client(0);
+
+    let mut refused = 0;
+    for (index, (reply, refusals)) in REPLIES.into_iter().enumerate() {
+        for service in ["IDZ", "STATSZ"] {
+            attacker.send(&format!("$SYS.REQ.SERVER.PING.{service}"), reply, &[], b"");
+            refused += refusals;
+        }
+        for n in 0..2 {
+            let expected = json!({ "interventions": { "not_a_request": refused } });
+            cluster.wait_for_monitor(n, "/varz", expected);
+        }
+        let name = format!("S{index}");
+        tenant.create_stream(json!({ "name": name, "storage": "memory", "num_replicas": 2 }));
+    }
+}
