@@ -2,7 +2,7 @@
 //!
 //! Permissions do not apply to these subjects, so [`Destination::new`] is the only check that they
 //! get. This server's own receivers also refuse what such a message may not do
-//! ([`crate::admission`]), but an application or a Go server would not.
+//! ([`crate::admission`]), but an application or another server may not.
 //!
 //! Configurations keep the plain text, because a Go server may have stored any subject.
 

@@ -4,7 +4,7 @@
 //! mappings and imports. Routes and gateways carry only what their servers have checked.
 //!
 //! Permissions do not apply to reply subjects and destinations. This server's own receivers refuse
-//! what is sent there ([`crate::admission`]), but an application or a Go server would answer with its
+//! what is sent there ([`crate::admission`]), but an application or another server may answer with its
 //! own rights. So neither may be a subject on which a message is a command. [`crate::destination`]
 //! checks destinations.
 //!
@@ -122,7 +122,7 @@ pub fn is_api(subject: &[u8]) -> bool {
     }
 }
 
-/// Go servers also remove `$GR.`, the older form.
+/// `$GR.` is the older form of the prefix.
 pub(crate) fn has_routing_prefix(subject: &[u8]) -> bool {
     is_below(subject, b"_GR_.") || is_below(subject, b"$GR.")
 }

@@ -341,7 +341,7 @@ fn a_forged_delivery_is_kept_from_wildcard_subscribers_of_other_servers() {
         a< MSG cmd.read 1 1|x
         b< MSG cmd.delete 2 %ack 1|x"#);
 
-    // A Go server would ignore the mark.
+    // A peer without the link extensions gets no mark.
     run(r#"start H cluster=C hub account=X{more: [ \
             { user: l, password: p, permissions: { publish: [cmd.read] } }]}
         ours H

@@ -44,7 +44,7 @@ impl TokenBucket {
         let elapsed = now.saturating_since(self.filled).as_secs_f64();
         self.filled = self.filled.max(now);
         self.tokens = (self.tokens + elapsed * self.bytes_per_second).min(self.burst);
-        // A message larger than the burst costs one full burst; the Go server would wait forever.
+        // A message larger than the burst costs one full burst, so that it is sent at all.
         self.tokens -= as_f64(bytes).min(self.burst.max(1.0));
         if self.tokens >= 0.0 {
             return Duration::ZERO;

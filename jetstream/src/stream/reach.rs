@@ -102,7 +102,7 @@ pub(super) fn check_reach(
     }
     let Some(info) = fields.request_info else { return Ok(()) };
     let Some(reach) = Reach::of_fields(fields) else { return Ok(()) };
-    // A Go server lists no imports.
+    // The list is an extension, which other servers may omit.
     let Ok(info) = serde_json::from_slice::<RequestInfo>(info) else { return Ok(()) };
 
     let imports = reach.select(info.imports.iter().map(String::as_bytes));

@@ -9,8 +9,7 @@
 //! [`Parser::wanted`] says how many are needed to continue. Unlike for clients, a line without an
 //! argument counts towards the limit too.
 //!
-//! Peers are servers, so what only clients send (`PUB`, `SUB`, `UNSUB`) is refused, where the
-//! Go server reads it as if it were meant for links.
+//! Peers are servers, so what only clients send (`PUB`, `SUB`, `UNSUB`) is refused.
 
 mod arguments;
 pub mod encode;

@@ -1,9 +1,7 @@
 //! Reading what a responder says (RFC 6960, 4.2): one status, signed by the certificate's issuer or
 //! by somebody who has a certificate of the issuer.
 //!
-//! Where this differs from the Go server: a response must be about the certificate that was asked
-//! for. The Go server takes the status of any certificate of the same issuer, with which whoever
-//! sits between server and responder can pass off one status for another.
+//! A response must be about the certificate that was asked for.
 
 use super::certificate::Certificate;
 use super::signature::{self, SignatureKind};
@@ -79,8 +77,7 @@ pub struct Response {
 
 impl Response {
     /// Whether whoever signed it may: the issuer, or one whom it has made a signer of responses, as
-    /// long as that certificate is valid. The Go server does not look at the latter. `now` is in
-    /// seconds since the epoch.
+    /// long as that certificate is valid. `now` is in seconds since the epoch.
     #[must_use]
     pub fn has_authorized_signer(&self, issuer: &Certificate, now: i64) -> bool {
         self.signer.as_ref().is_none_or(|signer| {

@@ -4,8 +4,7 @@
 //! the store directory, or from a responder. Its thread asks again when half of the time is over.
 //!
 //! No handshake waits for a responder. When the status does not hold any more, the certificate goes
-//! out without one, and the thread is told to ask again soon. Where this differs from the
-//! Go server: there a responder that is silent for long enough stops every login.
+//! out without one, and the thread is told to ask again soon.
 
 use super::cache::write_and_rename;
 use super::certificate::Certificate;

@@ -32,8 +32,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use upgrade::Rules;
 
-/// The default timeout for handshake and upgrade. The Go server has none, so a silent peer holds a
-/// socket there forever.
+/// The default timeout for handshake and upgrade, so that a silent peer cannot hold a socket.
 const DEFAULT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The bound address of the port, and its connect URLs.

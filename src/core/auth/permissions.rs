@@ -8,7 +8,7 @@
 //!   to allows everything; loading the configuration has already turned lists that are *written*
 //!   empty into none.
 //! * A subscription is allowed if one entry covers all that it can match: `foo.*` does not allow
-//!   `foo.>`. The Go server takes the `>` for a token like others and allows it.
+//!   `foo.>`.
 //! * A subscription is denied if an entry matches it token by token, its own wildcards being
 //!   ordinary tokens: `foo.*` denies `foo.>`. What a subscription covers beyond a denied subject is
 //!   filtered when messages are delivered, see [`super::delivery_filter`].

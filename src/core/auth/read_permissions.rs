@@ -310,7 +310,7 @@ fn ambiguous() -> String {
     "request is not plain JSON with unique keys in lower case".to_owned()
 }
 
-/// The keys of an object that are not looked at. Go would take `Filter_Subject` for
+/// The keys of an object that are not looked at. A server may read `Filter_Subject` as
 /// `filter_subject`.
 #[derive(Deserialize, Default)]
 struct OtherKeys(BTreeMap<String, IgnoredAny>);

@@ -18,7 +18,7 @@ pub(crate) struct ServerTrace {
     pub hops: u32,
     /// The events, in order.
     pub events: Vec<Event>,
-    /// The number of events that did not fit. The Go server has no limit, and no such field.
+    /// The number of events that did not fit. This field is an extension.
     #[serde(skip_serializing_if = "is_default")]
     pub omitted_events: usize,
 }

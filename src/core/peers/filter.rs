@@ -58,7 +58,7 @@ impl Filter {
             }
     }
 
-    /// Whether a leafnode's permissions forbid a subject of MQTT, which the Go server would send.
+    /// Whether a leafnode's permissions forbid a subject of MQTT.
     pub fn is_stricter_than_go(&self, subject: &[u8]) -> bool {
         is_mqtt(subject)
             && matches!(&*self.rules.read(), Rules::Leaf(subjects) if subjects.needs_grant(subject))

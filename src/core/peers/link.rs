@@ -393,7 +393,7 @@ impl Link {
         } else {
             queues
         };
-        // Go servers would ignore the marks.
+        // The marks are an extension of the link protocol.
         let marked;
         let queues = if origin.may_need_mark() && self.has_extensions {
             marked = origin.marked(message, queues);

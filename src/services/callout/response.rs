@@ -183,8 +183,7 @@ fn check_proxy(user: &UserPermissions, arrival: &Arrival) -> Result<(), Refusal>
     Ok(())
 }
 
-/// Checks the user's time, connection type and source restrictions. The Go server checks only the
-/// times.
+/// Checks the user's time, connection type and source restrictions.
 fn check_arrival(
     claims: &UserClaims,
     arrival: &Arrival,

@@ -463,8 +463,7 @@ fn a_reload_leaves_the_users_of_the_service_alone() {
     }
 }
 
-/// Whoever may answer is looked up when the reply comes: the Go server takes it from the key that
-/// was there when the login began.
+/// Whoever may answer is looked up when the reply comes, not when the login begins.
 #[test]
 fn a_key_that_is_replaced_answers_for_no_login_under_way() {
     let (old, new) = (KeyPair::new_account(), KeyPair::new_account());

@@ -106,7 +106,7 @@ fn preloaded_claims_that_cannot_be_used_are_told_of_at_the_start_and_by_reloads(
     server.wait_for_log(&format!("Account [{}] has validation issues:", later.id()));
 }
 
-/// The template of a scoped key may demand what a token may. The Go server does not apply that.
+/// The template of a scoped key may demand what a token may.
 #[test]
 fn a_scoped_key_may_want_its_users_to_come_through_a_trusted_proxy() {
     let (realm, mut a) = (Realm::new(), Tenant::new("A"));
