@@ -2,7 +2,7 @@
 
 use super::signature::{self, PublicKey, SignatureKind};
 use crate::base::tls::extensions::Extensions;
-use crate::base::tls::{certificates, dn};
+use crate::base::tls::{certificates, dn, syntax};
 use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
 use x509_parser::certificate::X509Certificate;
@@ -60,6 +60,9 @@ impl Certificate {
     /// Takes a certificate apart; `None` if it is malformed.
     #[must_use]
     pub fn parse(der: &[u8]) -> Option<Certificate> {
+        if !syntax::is_certificate(der) {
+            return None;
+        }
         let ([], parsed) = X509Certificate::from_der(der).ok()? else { return None };
         let is_before_version_3 = match parsed.version() {
             X509Version::V3 => false,

@@ -45,9 +45,12 @@ impl PublicKey {
             let parameters = info.algorithm.parameters.as_ref();
             parameters.and_then(|p| p.as_oid().ok()).map(|oid| oid.to_id_string())
         };
+        let bits = info.subject_public_key.data.to_vec();
         let kind = match info.algorithm.algorithm.to_id_string().as_str() {
             "1.2.840.113549.1.1.1" => KeyKind::Rsa,
-            "1.3.101.112" => KeyKind::Ed25519,
+            "1.3.101.112" if info.algorithm.parameters.is_none() && bits.len() == 32 => {
+                KeyKind::Ed25519
+            }
             "1.2.840.10045.2.1" => match curve().as_deref() {
                 Some("1.2.840.10045.3.1.7") => KeyKind::P256,
                 Some("1.3.132.0.34") => KeyKind::P384,
@@ -56,7 +59,12 @@ impl PublicKey {
             },
             _ => KeyKind::Other,
         };
-        PublicKey { kind, bits: info.subject_public_key.data.to_vec() }
+        PublicKey { kind, bits }
+    }
+
+    /// Returns whether the server can check signatures with this kind of key.
+    pub(crate) fn is_supported(&self) -> bool {
+        self.kind != KeyKind::Other
     }
 }
 

@@ -186,17 +186,34 @@ fn trimmed(mut symbols: &[Symbol]) -> Option<String> {
 
 /// The text of an attribute's value, if it is one of the kinds of text.
 fn text(value: &Any<'_>) -> Option<String> {
-    let utf16 = |bytes: &[u8]| {
-        let units = bytes.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]]));
-        String::from_utf16(&units.collect::<Vec<_>>()).ok()
+    decode(value.tag().0, value.data)
+}
+
+/// Decodes a string with this ASN.1 tag. Returns `None` for an unsupported kind of string, or a
+/// character that the kind cannot have. [`super::syntax`] then refuses the certificate.
+pub(super) fn decode(tag: u32, bytes: &[u8]) -> Option<String> {
+    let latin1 = |is_allowed: fn(&u8) -> bool| {
+        bytes.iter().all(is_allowed).then(|| bytes.iter().copied().map(char::from).collect())
     };
-    match value.tag() {
-        Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::NumericString => {
-            String::from_utf8(value.data.to_vec()).ok()
-        }
+    match Tag(tag) {
+        Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
+        // Authorities use two characters that the standard does not allow.
+        Tag::PrintableString => latin1(|byte| is_printable(*byte) || b"*&".contains(byte)),
+        Tag::Ia5String => latin1(u8::is_ascii),
+        Tag::NumericString => latin1(|byte| matches!(byte, b'0'..=b'9' | b' ')),
         // The sets of this ancient kind are not told apart; the Go server reads Latin 1.
-        Tag::T61String => Some(value.data.iter().map(|b| char::from(*b)).collect()),
-        Tag::BmpString if value.data.len().is_multiple_of(2) => utf16(value.data),
+        Tag::T61String => latin1(|_| true),
+        Tag::BmpString => {
+            // A terminating zero is not part of the text.
+            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks() else {
+                return None;
+            };
+            let character = |unit: &[u8; 2]| match u16::from_be_bytes(*unit) {
+                0xfdd0..=0xfdef | 0xfffe.. => None, // noncharacters
+                code => char::from_u32(code.into()),
+            };
+            units.iter().map(character).collect()
+        }
         _ => None,
     }
 }

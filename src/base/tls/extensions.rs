@@ -2,6 +2,7 @@
 
 use super::names::{Name, NameConstraints};
 use super::policies::Policies;
+use super::syntax;
 use std::collections::BTreeSet;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
@@ -9,9 +10,10 @@ use x509_parser::extensions::ParsedExtension;
 /// The encoded prefix 2.5.29, under which the standard extensions are numbered.
 const STANDARD: [u8; 2] = [0x55, 0x1d];
 /// The numbers of the standard extensions that restrict a certificate: key usage, alternative names,
-/// basic constraints, name constraints, policy mappings, policy constraints, extended key usage and
-/// "inhibit anyPolicy". Ignoring a malformed extension of these kinds would lift its restriction.
-const RESTRICTING: [u8; 8] = [15, 17, 19, 30, 33, 36, 37, 54];
+/// basic constraints, name constraints, policies, policy mappings, policy constraints, extended key
+/// usage and "inhibit anyPolicy". The library can fail on such an extension despite a valid syntax,
+/// for example on a negative count. Ignoring the extension would lift its restriction.
+const RESTRICTING: [u8; 9] = [15, 17, 19, 30, 32, 33, 36, 37, 54];
 
 /// What the extensions of a certificate say. The default describes a certificate without any.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,13 +37,13 @@ pub(crate) struct Extensions {
 }
 
 impl Extensions {
-    /// Returns `None` if an extension is repeated, or a restricting extension is malformed.
+    /// Returns `None` if an extension is repeated, or a known extension is malformed.
     pub(crate) fn of(certificate: &X509Certificate<'_>) -> Option<Extensions> {
         let mut found = Extensions::default();
         let mut seen = BTreeSet::new();
         for extension in certificate.extensions() {
             let id = extension.oid.as_bytes();
-            if !seen.insert(id) {
+            if !seen.insert(id) || syntax::is_malformed_extension(id, extension.value) {
                 return None;
             }
 

@@ -5,6 +5,7 @@
 //! * [`client`]: the other side: connecting to servers;
 //! * [`server`]: a block to the configuration of a listener, and its replacement while it is used;
 //! * [`cert_resolver`]: which of several certificates a peer gets;
+//! * [`syntax`]: whether every part of a certificate is readable;
 //! * [`trust`]: whether a peer's certificate is valid, by its [`extensions`], [`names`] and
 //!   [`policies`];
 //! * [`handshake_signature`]: whether the peer has the certificate's key;
@@ -37,9 +38,11 @@ pub(crate) mod resumption;
 pub mod secp384_mlkem;
 pub(crate) mod server;
 pub(crate) mod server_verifier;
+pub(crate) mod syntax;
 pub(crate) mod trust;
 pub(crate) mod verifier;
 
 pub use peer::{Peer, PeerCertificate, TlsState};
 pub use rate::RateLimit;
 pub use server::ServerTls;
+pub use trust::{Purpose, TrustStore};

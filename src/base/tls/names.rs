@@ -1,6 +1,7 @@
 //! The alternative names of a certificate: which hosts the names match (RFC 6125), and which names
 //! an authority may issue (RFC 5280, 4.2.1.10). The common name never matches a host.
 
+use crate::base::config::url::Url;
 use std::fmt;
 use std::mem::discriminant;
 use std::net::IpAddr;
@@ -10,7 +11,7 @@ use x509_parser::prelude::FromDer;
 
 /// An alternative name of a subject, or the subtree of names in a constraint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Name {
+pub enum Name {
     Dns(String),
     /// The bytes of an address. In a constraint, the bytes of a mask follow.
     Ip(Vec<u8>),
@@ -29,8 +30,6 @@ impl Name {
             GeneralName::RFC822Name(text) => ascii(text).map(Name::Email),
             GeneralName::URI(text) => ascii(text).map(Name::Uri),
             GeneralName::IPAddress(bytes) => Some(Name::Ip(bytes.to_vec())),
-            // The tags of the three kinds of text above.
-            GeneralName::Invalid(tag, _) if matches!(tag.0, 1 | 2 | 6) => None,
             _ => Some(Name::Other),
         }
     }
@@ -40,7 +39,8 @@ impl Name {
         Name::of(name).filter(|name| match name {
             Name::Ip(bytes) => address(bytes).is_some(),
             Name::Uri(uri) => {
-                !uri.contains(|c: char| c.is_ascii_control()) && uri_host(uri).is_none_or(is_domain)
+                !uri.contains(|c: char| c.is_ascii_control())
+                    && Url::parse(uri).is_ok_and(|url| url.host.is_empty() || is_domain(&url.host))
             }
             _ => true,
         })
@@ -48,7 +48,8 @@ impl Name {
 
     fn of_constraint(name: &GeneralName<'_>) -> Option<Name> {
         Name::of(name).filter(|name| match name {
-            Name::Ip(bytes) => matches!(bytes.len(), 8 | 32),
+            Name::Ip(bytes) => is_network(bytes),
+            Name::Email(text) if text.contains('@') => split_email(text).is_some(),
             Name::Dns(text) | Name::Email(text) | Name::Uri(text) => {
                 text.is_empty() || is_domain(text.strip_prefix('.').unwrap_or(text))
             }
@@ -131,22 +132,21 @@ impl NameConstraints {
     /// Returns whether the authority may issue a name. A name that cannot be compared, such as a URI
     /// without a host name, is never allowed.
     pub(super) fn allow(&self, name: &Name) -> bool {
+        let host;
         let (mailbox, domain) = match name {
             Name::Other => return true,
             Name::Ip(_) => ("", ""),
             Name::Dns(domain) => ("", domain.as_str()),
-            Name::Email(email) => match email.split_once('@') {
-                // Quoting would let an excluded mailbox be spelled in another way.
-                Some((mailbox, domain)) if is_domain(mailbox) && !email.contains(['"', '\\']) => {
-                    (mailbox, domain)
-                }
-                _ => return false,
+            Name::Email(email) => match split_email(email) {
+                Some(parts) => parts,
+                None => return false,
             },
-            Name::Uri(uri) => match uri_host(uri) {
-                Some(host) if !host.contains(['[', '%']) && host.parse::<IpAddr>().is_err() => {
-                    ("", host)
+            Name::Uri(uri) => match uri_host_name(uri) {
+                Some(found) => {
+                    host = found;
+                    ("", host.as_str())
                 }
-                _ => return false,
+                None => return false,
             },
         };
         if !matches!(name, Name::Ip(_)) && !is_domain(domain) {
@@ -164,9 +164,12 @@ impl NameConstraints {
             }
             _ => false,
         };
-        // A wildcard must not match an excluded host either.
-        let overlaps = |subtree: &Name| {
-            contains(subtree) || matches!(subtree, Name::Dns(host) if name.matches_host(host))
+        // A wildcard must not match an excluded host either, even a partial wildcard such as `*a`.
+        let overlaps = |subtree: &Name| match (subtree, name, domain.split_once('.')) {
+            (Name::Dns(host), Name::Dns(_), Some((first, parent))) if first.starts_with('*') => {
+                contains(subtree) || is_child(host, parent)
+            }
+            _ => contains(subtree),
         };
         let is_limited = self.permitted.iter().any(|base| discriminant(base) == discriminant(name));
         (!is_limited || self.permitted.iter().any(contains)) && !self.excluded.iter().any(overlaps)
@@ -187,6 +190,14 @@ fn elements(mut content: &[u8]) -> Option<Vec<Any<'_>>> {
 fn address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+/// Returns whether the bytes are an address and the mask of a prefix.
+fn is_network(bytes: &[u8]) -> bool {
+    let mut mask = bytes.iter().skip(bytes.len() / 2).skip_while(|byte| **byte == 0xff);
+    matches!(bytes.len(), 8 | 32)
+        && mask.next().is_none_or(|byte| byte.leading_ones() == byte.count_ones())
+        && mask.all(|byte| *byte == 0)
 }
 
 fn is_in_network(address: &[u8], network: &[u8]) -> bool {
@@ -215,12 +226,18 @@ fn is_in_domain(name: &str, base: &str) -> bool {
     })
 }
 
-/// Returns the host of a URI, without user and port.
-fn uri_host(uri: &str) -> Option<&str> {
-    let (scheme, rest) = uri.split_once(':')?;
-    if scheme.contains(['/', '?', '#']) {
-        return None;
-    }
-    let authority = rest.strip_prefix("//")?.split(['/', '?', '#']).next()?;
-    authority.rsplit('@').next()?.split(':').next().filter(|host| !host.is_empty())
+/// Splits an e-mail address into mailbox and domain. Quoting is refused, because an excluded mailbox
+/// could then be spelled in another way.
+fn split_email(email: &str) -> Option<(&str, &str)> {
+    let is_plain =
+        |part: &str| is_domain(part) && !part.contains(|c| r#""(),:;<>@[\]"#.contains(c));
+    email.split_once('@').filter(|(mailbox, domain)| is_plain(mailbox) && is_plain(domain))
+}
+
+/// Returns the host of a URI without the port, unless the host is an IP address or is ambiguous.
+fn uri_host_name(uri: &str) -> Option<String> {
+    let url = Url::parse(uri).ok()?;
+    let host = url.hostname();
+    (!host.contains(['[', ']', ':', '%']) && host.parse::<IpAddr>().is_err())
+        .then(|| host.to_owned())
 }

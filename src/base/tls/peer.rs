@@ -88,7 +88,11 @@ impl Peer {
         }
     }
 
-    fn of(certificate: &X509Certificate<'_>) -> Peer {
+    /// The names in a certificate in DER. The names are complete only if the verifier has accepted
+    /// the certificate.
+    #[must_use]
+    pub fn of_certificate(der: &[u8]) -> Option<Peer> {
+        let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let mut peer = Peer::of_subject(certificate.subject());
         // A certificate whose extension cannot be read has been refused before.
         if let Ok(Some(names)) = certificate.subject_alternative_name() {
@@ -101,7 +105,7 @@ impl Peer {
                 }
             }
         }
-        peer
+        Some(peer)
     }
 }
 
@@ -135,9 +139,7 @@ impl TlsState {
             .and_then(|suite| suite.as_str())
             .map_or_else(String::new, |name| name.replacen("TLS13_", "TLS_", 1));
         let presented = session.peer_certificates().unwrap_or_default();
-        let peer = presented.first().and_then(|first| {
-            X509Certificate::from_der(first).ok().map(|(_, parsed)| Peer::of(&parsed))
-        });
+        let peer = presented.first().and_then(|first| Peer::of_certificate(first));
         let certificates = presented.iter().map(|c| summary(c)).collect();
         let presented = presented.iter().map(|c| c.as_ref().into()).collect();
         TlsState { version, cipher_suite, first, certificates, presented, peer }
@@ -196,8 +198,7 @@ mod tests {
             params.distinguished_name.push(DnType::CommonName, common_name);
         }
         let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-        let (_, parsed) = X509Certificate::from_der(made.der()).unwrap();
-        Peer::of(&parsed)
+        Peer::of_certificate(made.der()).unwrap()
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub(crate) type Chain<'a> = Vec<&'a Certificate>;
 
 /// What a certificate has to be valid for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Purpose<'a> {
+pub enum Purpose<'a> {
     /// The side that has dialed.
     Client,
     /// The side that was dialed, under any of these host names or IP addresses.
@@ -41,7 +41,7 @@ pub(crate) enum Purpose<'a> {
 
 /// Why a certificate is refused. The texts are those that operators know from the Go server's log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Rejection {
+pub enum Rejection {
     #[error("malformed certificate")]
     Malformed,
     #[error("certificate has expired or is not yet valid: {0}")]
@@ -50,6 +50,8 @@ pub(crate) enum Rejection {
     CriticalExtension,
     #[error("{0}")]
     ShortKey(String),
+    #[error("unsupported public key")]
+    UnsupportedKey,
     #[error("certificate is valid for {names}, not {host}")]
     WrongHost { names: String, host: String },
     #[error("certificate is not valid for any names, but wanted to match {0}")]
@@ -74,7 +76,7 @@ pub(crate) enum Rejection {
 
 /// The certificates that a `tls {}` block trusts.
 #[derive(Clone, Debug)]
-pub(crate) struct TrustStore {
+pub struct TrustStore {
     trusted: Arc<[Certificate]>,
 }
 
@@ -84,7 +86,7 @@ impl TrustStore {
     ///
     /// # Errors
     /// There is no certificate, so no peer could ever be verified.
-    pub(crate) fn new(ca: Option<&[u8]>) -> Result<TrustStore, String> {
+    pub fn new(ca: Option<&[u8]>) -> Result<TrustStore, String> {
         static SYSTEM: OnceLock<TrustStore> = OnceLock::new();
         if let Some(pem) = ca {
             let store = TrustStore::of(&certificates::chain(pem));
@@ -113,7 +115,7 @@ impl TrustStore {
     ///
     /// # Errors
     /// There is no valid chain.
-    pub(crate) fn verify<'a>(
+    pub fn verify<'a>(
         &'a self,
         presented: &'a [Certificate],
         purpose: Purpose<'_>,
@@ -210,6 +212,9 @@ fn check_alone(certificate: &Certificate, purpose: Purpose<'_>, now: i64) -> Res
 }
 
 fn check_key(certificate: &Certificate) -> Result<(), Rejection> {
+    if !certificate.key.is_supported() {
+        return Err(Rejection::UnsupportedKey);
+    }
     certificate.short_key.clone().map_or(Ok(()), |text| Err(Rejection::ShortKey(text)))
 }
 

@@ -49,6 +49,7 @@ fn host_names_and_addresses() {
         // Only the common name is "localhost".
         ("localhost", "", ONLY_CLIENT),
         ("localhost", "dns:localhost dns:é", BAD),
+        ("localhost", "dns:localhost uri:spiffe://shop.test:pay.test/a", BAD),
         // The form of the Helm chart's `*.nats-headless`.
         ("nats-0.invalid", "dns:*.invalid", GOOD),
         ("nats-0.invalid.", "dns:*.invalid", GOOD),
@@ -98,6 +99,46 @@ fn the_certificate_of_the_peer() {
         ("forged authority", peer().signed_by(&authority("root").self_signed()), BAD),
     ] {
         check(what, &[&own], &[&root], verdict);
+    }
+}
+
+/// Without its unreadable part, `CN=admin,O=guests` would name the user `CN=admin`.
+#[test]
+fn every_part_of_a_subject_must_be_readable() {
+    let root = authority("root").self_signed();
+    let attribute = |id, value: &[u8]| der(0x30, &[&[6, 3, 0x55, 4, id], value].concat());
+    let organization = |tag, text: &[u8]| der(0x31, &attribute(10, &der(tag, text)));
+    for (what, part, verdict) in [
+        ("PrintableString", organization(19, b"*.a & b"), GOOD),
+        ("T61String", organization(20, b"g\xe4ste"), GOOD),
+        ("BMPString", organization(30, b"\0g"), GOOD),
+        ("UniversalString", organization(28, b"\0\0\0g"), BAD),
+        ("invalid UTF-8", organization(12, b"g\xe4ste"), BAD),
+        ("invalid PrintableString", organization(19, b"a_b"), BAD),
+        ("half a character", organization(30, b"\0g\0"), BAD),
+        ("no value", der(0x31, &attribute(10, &[])), BAD),
+        ("no set", attribute(10, &der(12, b"guests")), BAD),
+    ] {
+        let name = der(0x30, &[der(0x31, &attribute(3, &der(12, b"admin"))), part].concat());
+        let own = peer().signed_by(&root).edited(&root.key, |fields| fields[5] = name);
+        check(what, &[&own], &[&root], verdict);
+    }
+}
+
+#[test]
+fn every_known_extension_must_be_readable() {
+    let root = authority("root").self_signed();
+    let standard = [14, 15, 19, 30, 31, 32, 33, 35, 36, 37, 54].map(|last| vec![2, 5, 29, last]);
+    let responders = vec![1, 3, 6, 1, 5, 5, 7, 1, 1];
+    for id in [responders].into_iter().chain(standard) {
+        // The second value is a list whose first element is cut short.
+        let first = if id == [2, 5, 29, 19] { 1 } else { 0x80 };
+        for value in [vec![5, 0], vec![0x30, 2, first, 1]] {
+            let what = format!("{id:?} with {value:?}");
+            let mut own = peer();
+            own.params.custom_extensions.push(CustomExtension::from_oid_content(&id, value));
+            check(&what, &[&own.signed_by(&root)], &[&root], BAD);
+        }
     }
 }
 
@@ -208,6 +249,8 @@ fn name_constraints() {
         ("", "dns:", "", BAD),
         ("ip:10.0.0.0.255.0.0.0", "", "ip:10.1.2.3", GOOD),
         ("ip:10.0.0.0.255.0.0.0", "", "ip:11.1.2.3", BAD),
+        ("ip:10.0.0.0.255.0.255.0", "", "ip:10.1.0.3", BAD),
+        ("", "email:\"boss\"@shop.test", "email:boss@shop.test", BAD),
         ("", "ip:0.0.0.0.0.0.0.0", "ip:10.1.2.3", BAD),
         ("email:shop.test", "email:boss@shop.test", "email:ann@shop.test", GOOD),
         ("email:shop.test", "email:boss@shop.test", "email:boss@SHOP.test", BAD),

@@ -6,6 +6,7 @@ mod handshake;
 mod load;
 mod matrix;
 mod monitoring;
+mod mutations;
 mod ocsp_cache;
 mod ocsp_peer;
 mod pre_connect;

@@ -1,0 +1,43 @@
+//! The fuzz target `certificates`, on its seeds and on changes of single bytes.
+
+#[path = "../../../fuzz/certificates.rs"]
+mod certificates;
+
+use certificates::check;
+
+const SUBJECT: &str = "CN=admin,OU=unit,O=guests";
+
+fn seed(name: &str) -> Vec<u8> {
+    std::fs::read(format!("{}/fuzz/corpus/certificates/{name}", env!("CARGO_MANIFEST_DIR")))
+        .unwrap()
+}
+
+#[test]
+fn the_seeds_reach_the_end_of_the_validation() {
+    for name in ["plain_chain", "constrained_chain", "trusted_itself"] {
+        assert_eq!(check(&seed(name)).expect(name).subject, SUBJECT);
+    }
+    for name in ["universal_string_in_subject", "empty_part_in_subject", "excluded_name"] {
+        assert_eq!(check(&seed(name)), None, "{name}");
+    }
+}
+
+#[test]
+fn no_changed_byte_causes_a_panic_or_shortens_the_subject() {
+    let seed = seed("constrained_chain");
+    // Another identifier makes an attribute unknown, and a user's name omits unknown attributes.
+    let is_attribute_id = |at: usize| {
+        (2..=4).any(|back| seed[at.saturating_sub(back)..].starts_with(&[6, 3, 0x55, 4]))
+    };
+    for at in 0..seed.len() {
+        for bit in [0x01, 0x10, 0x80] {
+            let mut input = seed.clone();
+            input[at] ^= bit;
+            if let Some(peer) = check(&input)
+                && !is_attribute_id(at)
+            {
+                assert!(peer.subject.len() >= SUBJECT.len(), "{at} ^ {bit}: {}", peer.subject);
+            }
+        }
+    }
+}
