@@ -644,3 +644,23 @@ fn a_client_cannot_pass_the_service_by_sending_no_connect() {
     wire.send("SUB > 1\r\nPING\r\n");
     refused_by(&mut wire);
 }
+
+#[test]
+fn a_user_whom_the_service_does_not_name_cannot_claim_a_key() {
+    let issuer = KeyPair::new_account();
+    let server = server(&issuer, "");
+    let mut service = Service::new(&server, issuer, AUTH);
+    let other = KeyPair::new_user().public_key();
+    for (members, expected) in [
+        (format!(r#""user":"joe","pass":"x","nkey":"{other}""#), "joe"),
+        (format!(r#""auth_token":"t","user":"{other}""#), "[REDACTED]"),
+    ] {
+        let mut wire = login(&server, &members);
+        let requested = service.next();
+        service.grant(&requested, |claims| claims.base.audience = "APP".to_owned());
+        assert_eq!(wire.until_pong(), Vec::<String>::new());
+        wire.send("SUB reply 1\r\nPUB $SYS.REQ.USER.INFO reply 0\r\n\r\n");
+        let info: serde_json::Value = serde_json::from_slice(&wire.message().1).expect("JSON");
+        assert_eq!(info["data"]["user"], expected, "{info}");
+    }
+}

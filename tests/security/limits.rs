@@ -286,7 +286,7 @@ fn a_will_counts_towards_rate_limits() {
     assert_eq!(device.subscribe(&[("t", 0)]), [0]);
 }
 
-fn open_leaf_port(server: &Server) -> Wire {
+pub(crate) fn open_leaf_port(server: &Server) -> Wire {
     let line = server.wait_for_log("Listening for leafnode connections on");
     Wire::open(line.rsplit(' ').next().and_then(|at| at.parse().ok()).expect("an address"))
 }

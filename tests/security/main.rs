@@ -6,6 +6,7 @@ mod callout;
 mod claims;
 mod close_reasons;
 mod extensions;
+mod identities;
 mod import_export;
 mod large_states;
 mod latency;

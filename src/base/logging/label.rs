@@ -175,20 +175,6 @@ impl Display for ConnectionLabel {
     }
 }
 
-/// How an authenticated user is shown; the first credential that is not empty decides. `jwt` is
-/// the public key of the user whose JWT was presented.
-pub(crate) fn user_label(nkey: &str, user: &str, jwt: &str, has_token: bool) -> Option<String> {
-    if !nkey.is_empty() {
-        Some(format!("nkey:{nkey}"))
-    } else if !user.is_empty() {
-        Some(format!("user:{user}"))
-    } else if !jwt.is_empty() {
-        Some(format!("jwt:{jwt}"))
-    } else {
-        has_token.then(|| "token".to_owned())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -267,19 +253,5 @@ mod tests {
             label.limited_line(&key),
             "127.0.0.1:51000 - cid:5 - maximum subscriptions - Account:A - user:joe"
         );
-    }
-
-    #[test]
-    fn the_first_credential_present_names_the_user() {
-        let table = [
-            (("U1", "joe", "UJ", true), Some("nkey:U1")),
-            (("", "joe", "UJ", true), Some("user:joe")),
-            (("", "", "UJ", true), Some("jwt:UJ")),
-            (("", "", "", true), Some("token")),
-            (("", "", "", false), None),
-        ];
-        for ((nkey, user, jwt, token), expected) in table {
-            assert_eq!(user_label(nkey, user, jwt, token).as_deref(), expected);
-        }
     }
 }

@@ -4,7 +4,6 @@
 use super::{Client, FIRST_PING_MS, TIMER_SUBSCRIPTIONS, effective_limit};
 use crate::base::closed::ClosedState;
 use crate::base::logging::ConnectIdentity;
-use crate::base::logging::label::user_label;
 use crate::core::account::{Account, AccountLimits};
 use crate::core::auth::login::{Login, LoginStep, LoginTrigger};
 use crate::core::auth::{Denial, User};
@@ -139,6 +138,7 @@ impl Client {
             // Report it with the credentials that it sent and the account that is full.
             self.login.forget_user();
             self.shared.update_details(|d| d.token = None);
+            self.report_jwt();
             self.update_details();
             let reason = ClosedState::MaxAccountConnectionsExceeded;
             return self.expel(io, reason, TOO_MANY_CONNECTIONS);
@@ -147,6 +147,7 @@ impl Client {
         self.set_permissions(user.and_then(|user| user.permissions.as_ref()));
         self.set_rate_limit(user);
         self.limits.auth_pending = false;
+        self.report_jwt();
         self.update_details();
         self.notify_connected();
 
@@ -241,7 +242,7 @@ impl Client {
     /// CONNECT only.
     fn describe(&self, first: bool) {
         let o = &self.login.options;
-        let user = user_label(&o.nkey, &o.user, self.login.token_user(), !o.auth_token.is_empty());
+        let user = self.login.identity().label();
         self.shared.update_label(|label| {
             label.set_account_and_user(Some(&self.account.trace_label()), user.as_deref());
             if first {
@@ -262,10 +263,18 @@ impl Client {
             d.lang.clone_from(&o.lang);
             d.version.clone_from(&o.version);
             d.protocol = o.protocol;
-            d.update_token(|token| token.shown.jwt = o.shown_jwt().to_owned());
-            d.user = self.login.presents_as(self.login.user());
             d.account.clone_from(&self.account.name);
         });
+        self.login.report_identity(&self.shared);
+        // The JWT of a repeated CONNECT is reported only after its verification.
+        if !self.login.is_authenticated() {
+            self.report_jwt();
+        }
+    }
+
+    fn report_jwt(&self) {
+        let jwt = self.login.options.shown_jwt();
+        self.shared.update_details(|d| d.update_token(|token| token.shown.jwt = jwt.to_owned()));
     }
 
     pub(super) fn auth_violation(&mut self, io: &mut Io<'_>, denial: &Denial) {

@@ -16,7 +16,7 @@ use crate::core::auth::{Denial, User, callout};
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Io;
-use parser::compat::quote::{quote, quote_bytes};
+use parser::compat::quote::quote_bytes;
 use std::sync::Arc;
 
 impl Client {
@@ -144,24 +144,8 @@ impl Client {
             log_notice!(
                 self.shared.server.log,
                 "Removed sub {subject} {queue}(sid {sid}) for {} - not authorized",
-                self.identity()
+                self.login.identity()
             );
-        }
-    }
-
-    /// The connection's identity, for the log.
-    fn identity(&self) -> String {
-        let o = &self.login.options;
-        if !o.nkey.is_empty() {
-            format!("Nkey {}", quote(&o.nkey))
-        } else if !o.user.is_empty() {
-            format!("User {}", quote(&o.user))
-        } else if !o.jwt.is_empty() {
-            format!("JWT User {}", quote(self.login.token_user()))
-        } else if !o.auth_token.is_empty() {
-            "Token \"[REDACTED]\"".to_owned()
-        } else {
-            "User \"N/A\"".to_owned()
         }
     }
 }

@@ -9,8 +9,9 @@
 //! account.
 
 use super::connect::ConnectOptions;
+use super::identity::{Credential, Identity};
 use super::password::{self, Check};
-use super::{Attempt, Decision, Denial, User, who};
+use super::{Attempt, Decision, Denial, User};
 use crate::base::closed::ClosedState;
 use crate::base::config::secret::Secret;
 use crate::base::config::text::{quote, quote_list};
@@ -94,6 +95,10 @@ pub struct Login {
     phase: LoginPhase,
     /// The authenticated user; kept only if it has a token.
     user: Option<Arc<User>>,
+    /// The credential that the current attempt checks.
+    checked: Credential,
+    /// The identity that the last successful attempt has proven.
+    authenticated: Option<Identity>,
     /// User, password or nkey are those of the user without credentials or of a certificate, and
     /// were not presented.
     identity_filled_in: bool,
@@ -108,6 +113,8 @@ impl Login {
             nonce: nonce.into(),
             phase: LoginPhase::Awaited,
             user: None,
+            checked: Credential::None,
+            authenticated: None,
             identity_filled_in: false,
             compared: None,
         }
@@ -142,18 +149,42 @@ impl Login {
     /// Forgets the user, after its account turned out to be full.
     pub fn forget_user(&mut self) {
         self.user = None;
+        if let Some(identity @ Identity::Jwt(_)) = &mut self.authenticated {
+            *identity = Identity::Anonymous;
+        }
     }
 
-    /// The public key of the user of its token, if it was let in with one.
-    pub fn token_user(&self) -> &str {
-        // A user admitted by an auth callout has a generated key that is of no use to anyone else.
-        let user = self.user.as_ref().filter(|_| !self.options.jwt.is_empty());
-        user.map_or("", |user| &user.name)
+    /// Whether the connection has ever been admitted.
+    pub fn is_authenticated(&self) -> bool {
+        self.authenticated.is_some()
     }
 
-    /// How the log names a connection that is refused.
+    /// The user that requests, events, monitoring and the log report: the identity that the last
+    /// successful login has proven. A connection that was never admitted can send nothing, and is
+    /// reported under the name that it claims, so that an operator can trace a failed login.
+    pub fn identity(&self) -> Identity {
+        self.authenticated.clone().unwrap_or_else(|| Identity::claimed(&self.options))
+    }
+
+    /// Copies [`Login::identity`] to where other threads read it. Nothing else sets that user.
+    pub fn report_identity(&self, client: &ClientShared) {
+        client.update_details(|details| self.identity().name().clone_into(&mut details.user));
+    }
+
+    /// Records that the connection is admitted for the `checked` credential.
+    pub fn authenticate(&mut self, client: &ClientShared, checked: Credential) {
+        let user = self.user.as_deref();
+        self.authenticated = Some(Identity::proven(checked, &self.options, &self.nonce, user));
+        self.report_identity(client);
+    }
+
+    /// Names the attempted user in an authentication error: ` - User "x"`, or empty.
     pub fn who(&self) -> String {
-        who(&self.options, self.token_user())
+        match (&self.authenticated, &Identity::claimed(&self.options)) {
+            (Some(identity @ Identity::Jwt(_)), _) => format!(" - {identity}"),
+            (_, Identity::Anonymous) => String::new(),
+            (_, claimed) => format!(" - {claimed}"),
+        }
     }
 
     /// Discards what is cached about the previous credentials, because the connection presents new
@@ -242,6 +273,7 @@ impl Login {
             nonce: &self.nonce,
             kind: client.kind,
             peer: client.tls().and_then(|tls| tls.peer.as_ref()),
+            checked: Credential::None,
             warning: None,
             proxy: None,
             debug: None,
@@ -253,7 +285,8 @@ impl Login {
         };
         let decision = server.authenticator().decide(&mut attempt);
 
-        let Attempt { warning, proxy, debug, callout_target, .. } = attempt;
+        let Attempt { checked, warning, proxy, debug, callout_target, .. } = attempt;
+        self.checked = checked;
         if let Some(text) = debug {
             log_debug!(client, "{text}");
         }
@@ -393,10 +426,11 @@ impl Login {
         }
     }
 
-    /// The user that the connection claims to be. A JWT user cannot claim another user's key.
-    pub fn presents_as(&self, user: Option<&Arc<User>>) -> String {
+    /// The user that an authorization service is asked to verify. A JWT user cannot claim another
+    /// user's key.
+    fn presents_as(&self, user: Option<&Arc<User>>) -> String {
         let o = &self.options;
-        // MQTT clients must send some user name beside their JWT, and monitoring shows that name.
+        // Many clients share one JWT, and send their own name and password for the service.
         let claims_key = !o.nkey.is_empty() || nkey::is_public(KeyType::User, &o.user);
         if let Some(user) = user
             && !o.jwt.is_empty()
@@ -431,7 +465,9 @@ impl Login {
             Outcome::Refused(reason) => LoginStep::RefusedByService(Denial::of(reason), account),
             Outcome::Granted(user, name) => {
                 self.options.jwt.clear();
+                self.checked = Credential::External;
                 if !name.is_empty() {
+                    self.checked = Credential::UserName;
                     self.options.user = name;
                     self.options.nkey.clear();
                     self.options.auth_token.clear();
@@ -456,6 +492,7 @@ impl Login {
         }
 
         self.user = user.as_ref().filter(|user| user.token.is_some()).cloned();
+        self.authenticate(client, self.checked);
         let issuer = match user.as_ref().map(|user| (&user.token, user)) {
             Some((Some(token), _)) => token.issuer.clone(),
             // For an nkey user without a JWT, the account name is shown as the issuer.

@@ -11,6 +11,7 @@ pub(crate) mod callout;
 mod connect;
 pub(crate) mod custom;
 pub mod delivery_filter;
+pub(crate) mod identity;
 pub(crate) mod jwt_user;
 pub(crate) mod key_cache;
 pub(crate) mod login;
@@ -41,6 +42,7 @@ use crate::core::auth::jwt_user::{Fetched, JwtUser};
 use crate::core::auth::operators::Operators;
 use custom::CustomAuthenticator;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
+use identity::Credential;
 use jetstream::rate_limit::RateLimit;
 use jiff::Timestamp;
 use key_cache::KeyCache;
@@ -180,6 +182,8 @@ pub struct Attempt<'a> {
     pub kind: ConnectionType,
     /// The names in its certificate, if it presented one.
     pub peer: Option<&'a Peer>,
+    /// Output: the credential on which the decision rests.
+    pub checked: Credential,
     /// Output: a warning to log.
     pub warning: Option<String>,
     /// Output: the key of the trusted proxy that vouches for the connection.
@@ -511,6 +515,7 @@ impl Authenticator {
             Err(denial) => return Decision::Denied(denial),
         };
         if let Some(custom) = &self.custom {
+            attempt.checked = Credential::External;
             return custom::decide(custom, attempt);
         }
 
@@ -528,10 +533,12 @@ impl Authenticator {
         }
 
         if let Some(operators) = &self.operators {
+            attempt.checked = Credential::Jwt;
             return jwt_user::decide(operators, attempt, trusted_proxy)
                 .unwrap_or_else(Decision::Denied);
         }
         if let Some(decision) = self.oidc.decide(attempt, self.proxy_required && !trusted_proxy) {
+            attempt.checked = Credential::UserName;
             return decision;
         }
 
@@ -635,6 +642,7 @@ impl Authenticator {
     }
 
     fn decide_nkey(&self, attempt: &mut Attempt<'_>, user: &Arc<User>, trusted: bool) -> Decision {
+        attempt.checked = Credential::Nkey;
         attempt.needs_proxy(user.proxy_required);
         if user.proxy_required && !trusted {
             return Decision::Denied(Denial::proxy_required());
@@ -696,6 +704,7 @@ impl Authenticator {
     }
 
     fn decide_user(&self, attempt: &mut Attempt<'_>, trusted: bool) -> Decision {
+        attempt.checked = Credential::UserName;
         let user = self.users.get(&attempt.options.user);
         let Some(user) = user.filter(|user| user.connection_types.allows(attempt.kind)) else {
             return Decision::Denied(Denial::plain());
@@ -714,8 +723,12 @@ impl Authenticator {
         }
         match &self.listener_auth(attempt.kind).single {
             Single::None => Decision::Denied(Denial::plain()),
-            Single::Token(token) => compare(token, &attempt.options.auth_token, None),
+            Single::Token(token) => {
+                attempt.checked = Credential::Token;
+                compare(token, &attempt.options.auth_token, None)
+            }
             Single::User { name, password } => {
+                attempt.checked = Credential::UserName;
                 if *name == attempt.options.user {
                     if let Some(callout_target) = &mut attempt.callout_target {
                         callout_target.single_user = Some(name.clone());
@@ -774,23 +787,6 @@ impl Compiled {
         let permissions = Arc::new(permissions);
         self.known.push((configured.clone(), permissions.clone()));
         Some(permissions)
-    }
-}
-
-/// Identifies a connection in an authentication error: ` - User "x"`, or empty.
-///
-/// `jwt_user` is the public key of the user of an accepted token.
-pub fn who(o: &ConnectOptions, jwt_user: &str) -> String {
-    if !o.nkey.is_empty() {
-        format!(" - Nkey {}", quote(&o.nkey))
-    } else if !o.user.is_empty() {
-        format!(" - User {}", quote(&o.user))
-    } else if !jwt_user.is_empty() {
-        format!(" - JWT User {}", quote(jwt_user))
-    } else if !o.auth_token.is_empty() {
-        " - Token \"[REDACTED]\"".to_owned()
-    } else {
-        String::new()
     }
 }
 

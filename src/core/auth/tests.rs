@@ -40,6 +40,7 @@ fn attempt(options: &mut ConnectOptions, kind: ConnectionType) -> Attempt<'_> {
         nonce: NONCE,
         kind,
         peer: None,
+        checked: Credential::None,
         warning: None,
         proxy: None,
         debug: None,
@@ -382,7 +383,9 @@ fn who_failed_is_named_without_secrets() {
         (r#"{"auth_token":"t"}"#, r#" - Token "[REDACTED]""#),
         ("{}", ""),
     ] {
-        assert_eq!(who(&connect(json), ""), name);
+        let mut login = login::Login::new(String::new());
+        *login.options = connect(json);
+        assert_eq!(login.who(), name);
     }
 }
 

@@ -524,7 +524,7 @@ fn a_user_that_is_a_key_is_shown_by_it() {
     wire.send(connect_line(r#""user":"u","pass":"p","nkey":"x""#));
     assert_eq!(wire.until_pong(), Vec::<String>::new());
     let shown = server.monitor("/connz?auth=true")["connections"][0].clone();
-    assert_eq!((&shown["authorized_user"], &shown["issuer_key"]), (&json!("x"), &json!(null)));
+    assert_eq!((&shown["authorized_user"], &shown["issuer_key"]), (&json!("u"), &json!(null)));
 }
 
 #[test]

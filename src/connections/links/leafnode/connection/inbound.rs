@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::connections::links::tls::names_user;
+use crate::core::auth::identity::Credential;
 use crate::core::server::Notice;
 use cluster::links::leafnodes::handshake::{check_cluster_name, check_permissions};
 
@@ -56,7 +57,6 @@ impl Leaf {
         self.shared.update_details(|details| {
             details.name = connect.name.as_str().into();
             details.version = connect.version.as_str().into();
-            details.user.clone_from(&connect.user);
         });
         let o = &mut self.login.options;
         o.user.clone_from(&connect.user);
@@ -72,6 +72,7 @@ impl Leaf {
             o.jwt.clone_from(&connect.jwt);
         }
         self.connect = Some(Box::new(connect));
+        self.login.report_identity(&self.shared);
 
         let options = server.core().options();
         let own = &options.leafnode;
@@ -100,7 +101,7 @@ impl Leaf {
             let signed = o.nkey == own.nkey
                 && verify_signature(&own.nkey, self.login.nonce(), &o.sig).is_ok();
             return if signed {
-                self.granted(io, account(&own.account), None)
+                self.granted_by_block(io, account(&own.account), Credential::Nkey)
             } else {
                 self.denied(io)
             };
@@ -123,13 +124,15 @@ impl Leaf {
                 if let Some(text) = crate::core::auth::ignored_user_warning(&o.user) {
                     log_warn!(self.link_state, "{text}");
                 }
-                self.shared.update_details(|details| details.user.clone_from(&user.username));
+                self.login.options.user.clone_from(&user.username);
             }
             let found = user.map(|user| {
                 (user.password.clone(), account(user.account.as_deref().unwrap_or_default()))
             });
             return match found {
-                Some((_, account)) if by_certificate => self.granted(io, account, None),
+                Some((_, account)) if by_certificate => {
+                    self.granted_by_block(io, account, Credential::UserName)
+                }
                 found => self.check(io, found),
             };
         }
@@ -142,7 +145,7 @@ impl Leaf {
     pub(super) fn check(&mut self, io: &mut Io<'_>, found: Option<(Secret, Arc<Account>)>) {
         let Some((configured, account)) = found else { return self.denied(io) };
         match password::check(&configured, &self.login.options.pass) {
-            Check::Done(true) => self.granted(io, account, None),
+            Check::Done(true) => self.granted_by_block(io, account, Credential::UserName),
             Check::Done(false) => self.denied(io),
             Check::Slow(hashed) => {
                 self.checking = Some(account);
@@ -162,7 +165,11 @@ impl Leaf {
             Notice::PasswordChecked(matches) => {
                 if let Some(account) = self.checking.take() {
                     io.resume();
-                    return if matches { self.granted(io, account, None) } else { self.denied(io) };
+                    return if matches {
+                        self.granted_by_block(io, account, Credential::UserName)
+                    } else {
+                        self.denied(io)
+                    };
                 }
                 self.login.password_checked(&self.shared, matches)
             }
@@ -179,9 +186,6 @@ impl Leaf {
         match step {
             LoginStep::Waits => io.pause(),
             LoginStep::Granted(_, user) => {
-                // A certificate or a callout may have named another user than the CONNECT.
-                self.shared
-                    .update_details(|details| details.user.clone_from(&self.login.options.user));
                 let server = self.link_state.server.core();
                 let account = match &user {
                     Some(user) => user.account.clone(),
@@ -217,6 +221,12 @@ impl Leaf {
             events.refused(&self.shared, account, denial.reason);
         }
         self.link_state.close(io, denial.reason);
+    }
+
+    /// Admits a peer for a credential of the `leafnodes` block.
+    fn granted_by_block(&mut self, io: &mut Io<'_>, account: Arc<Account>, checked: Credential) {
+        self.login.authenticate(&self.shared, checked);
+        self.granted(io, account, None);
     }
 
     /// After successful authentication, validates the rest of the CONNECT and binds the peer to the
