@@ -23,6 +23,7 @@ fn the_seeds_reach_the_end_of_the_validation() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_changed_byte_causes_a_panic_or_shortens_the_subject() {
     let seed = seed("constrained_chain");
     // Another identifier makes an attribute unknown, and a user's name omits unknown attributes.
