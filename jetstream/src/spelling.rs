@@ -2,14 +2,14 @@
 //! extensions on.
 
 use crate::consumer::config::extensions::{
-    DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES,
+    DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES, NAK_BACKOFF,
 };
 use crate::guarantees::{READ_CONSISTENCY, SYNC_INTERVAL};
 use crate::rate_limit::{BYTES_KEY, MESSAGES_KEY};
 
 /// The extensions in a consumer's metadata.
 pub const CONSUMER_KEYS: &[&str] =
-    &[DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES];
+    &[DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES, NAK_BACKOFF];
 /// The extensions in a stream's metadata.
 pub const STREAM_KEYS: &[&str] = &[MESSAGES_KEY, BYTES_KEY, SYNC_INTERVAL, READ_CONSISTENCY];
 /// The extensions in the tags of a JWT.

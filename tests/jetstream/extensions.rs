@@ -122,6 +122,13 @@ fn invalid_settings_are_refused_by_name() {
         ("explicit", "max_ack_pending_per_subject", "0", "must be a number"),
         ("explicit", "max_ack_pending_per_subject", "one", "must be a number"),
         ("explicit", "max_held_messages", "99999999999", "must be a number"),
+        ("all", "nak_backoff", "1s", "requires ack policy explicit"),
+        ("explicit", "nak_backoff", "", "must be a list"),
+        ("explicit", "nak_backoff", "1s,", "must be a list"),
+        ("explicit", "nak_backoff", "1s,0s", "must be a list"),
+        ("explicit", "nak_backoff", "-1s", "must be a list"),
+        ("explicit", "nak_backoff", "8761h", "must be a list"),
+        ("explicit", "nak_backoff", ["1s"; 65].join(",").as_str(), "must be a list"),
     ] {
         let config = format!(r#"{{"ack_policy":"{policy}","metadata":{{"{key}":"{value}"}}}}"#);
         let body = format!(r#"{{"stream_name":"S","config":{config}}}"#);

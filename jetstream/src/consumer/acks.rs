@@ -9,6 +9,7 @@ use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
 use crate::util::time::Timestamp;
 use parser::compat::json_read;
 use parser::compat::json_read::{Kind, Value};
+use std::time::Duration;
 
 const NAK: &[u8] = b"-NAK";
 const NEXT: &[u8] = b"+NXT";
@@ -240,7 +241,9 @@ impl Consumer {
         let argument = argument.trim_ascii();
         if !argument.is_empty() {
             if let Some(delay) = nak_delay(argument) {
-                self.delay_redelivery(stream, delay, now);
+                // As on the Go server, the delay replaces only the first value of `backoff`, and so
+                // grows with the later values. Applications rely on that to outlast an outage.
+                self.delay_redelivery(stream, delay, self.ack_wait(), now);
                 return;
             }
             let shown = parser::compat::quote::quote_bytes(
@@ -252,9 +255,22 @@ impl Consumer {
             ));
         }
 
+        if let Some(delay) = self.default_nak_delay(stream) {
+            return self.delay_redelivery(stream, delay, self.ack_wait_of(stream), now);
+        }
         self.record_due(stream, now);
         self.redelivery.push(stream);
         self.ready = true;
+    }
+
+    /// The delay in nanoseconds that `nak_backoff` gives a NAK without a delay. The last allowed
+    /// delivery has no delay, because no redelivery follows and the advisory is due.
+    fn default_nak_delay(&self, stream: StreamSequence) -> Option<i64> {
+        let deliveries = self.progress.next_count(stream).saturating_sub(1);
+        if self.max_deliver().is_some_and(|max| deliveries >= max) {
+            return None;
+        }
+        self.config().nak_backoff(deliveries)
     }
 
     /// Persists and proposes that a message's ack wait is over. The redelivery queue is lost at a
@@ -269,13 +285,19 @@ impl Consumer {
         self.last_delivery = last_delivery;
     }
 
-    /// Delivers a pending message again after `delay` nanoseconds.
-    fn delay_redelivery(&mut self, stream: StreamSequence, delay: i64, now: Timestamp) {
-        let Some(wait) = self.ack_wait_of(stream) else { return };
+    /// Restarts the ack wait of a pending message, with `delay` nanoseconds in place of
+    /// `replaced_wait`.
+    fn delay_redelivery(
+        &mut self,
+        stream: StreamSequence,
+        delay: i64,
+        replaced_wait: Option<Duration>,
+        now: Timestamp,
+    ) {
+        let Some(wait) = replaced_wait else { return };
         self.redelivery.remove(stream);
         let count = self.progress.redeliveries(stream).saturating_add(1);
-        // Shift the timestamp so that this delivery's ack wait, which depends on `backoff`, expires
-        // after the delay. The Go server shifts by the first delivery's ack wait.
+        // Stores and replicas know only the timestamp, so the delay is recorded as a shift.
         let nanos = now.saturating_sub(wait).nanos().saturating_add(delay);
         // Time 0 would mark it as held.
         let timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });

@@ -30,6 +30,7 @@ var consumerScenarios = []scenario{
 	{"ack_all", withJetStream(ackAll)},
 	{"ack_verbs", withJetStream(ackVerbs)},
 	{"nak_with_delay", withJetStream(nakWithDelay)},
+	{"nak_delay_grows_with_backoff", withJetStream(nakWithBackoff)},
 	{"in_progress", withJetStream(inProgress)},
 	{"backoff_and_max_deliver", withJetStream(backoff)},
 	{"max_ack_pending", withJetStream(maxAckPending)},
@@ -407,6 +408,20 @@ func nakWithDelay(c *jsCheck) {
 	c.that(time.Since(began) >= 400*time.Millisecond, "after %v", time.Since(began))
 	c.that(c.metadata(again).NumDelivered == 2, "delivered %d times", c.metadata(again).NumDelivered)
 	c.ok(c.js.DeleteStream(c.ctx, "DELAY"))
+}
+
+func nakWithBackoff(c *jsCheck) {
+	const delay, growth = 100 * time.Millisecond, 500 * time.Millisecond
+	consumer := c.consumer(c.filled("GROWTH", 1), jetstream.ConsumerConfig{
+		MaxDeliver: 5, BackOff: []time.Duration{time.Minute, time.Minute + growth}})
+	message := c.fetch(consumer, 1)[0]
+	for _, least := range []time.Duration{delay, delay + growth} {
+		began := time.Now()
+		c.ok(message.NakWithDelay(delay))
+		message = c.fetch(consumer, 1)[0]
+		c.that(time.Since(began) >= least, "after %v instead of %v", time.Since(began), least)
+	}
+	c.ok(c.js.DeleteStream(c.ctx, "GROWTH"))
 }
 
 func inProgress(c *jsCheck) {

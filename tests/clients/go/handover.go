@@ -11,6 +11,7 @@ import (
 
 var handoverScenarios = []scenario{
 	{"Consume does not notice step-downs and a shutdown", withCluster(consumeThroughHandovers)},
+	{"nak_backoff holds through a step-down", withCluster(nakBackoffThroughHandover)},
 }
 
 // withCluster gives the scenario the servers n0 to n2, and a connection to the first.
@@ -87,4 +88,29 @@ func consumeThroughHandovers(c *jsCheck, servers []*server) {
 		workThrough(func() { moveTo(server, "CONSUMER.LEADER.STEPDOWN.S.c") })
 	}
 	workThrough(func() { c.ok(servers[1].stop()) })
+}
+
+func nakBackoffThroughHandover(c *jsCheck, _ []*server) {
+	var stream jetstream.Stream
+	c.holds("a stream with three replicas", func() bool {
+		ctx, cancel := context.WithTimeout(c.ctx, time.Second)
+		defer cancel()
+		var err error
+		stream, err = c.js.CreateStream(ctx, jetstream.StreamConfig{Name: "S", Replicas: 3})
+		return err == nil
+	})
+	consumer := c.consumer(stream, jetstream.ConsumerConfig{
+		Durable: "c", AckWait: time.Hour, Metadata: map[string]string{"nak_backoff": "500ms,2s"}})
+	c.put("S", "job")
+	message := c.fetch(consumer, 1)[0]
+	for round, least := range []time.Duration{500 * time.Millisecond, 2 * time.Second} {
+		began := time.Now()
+		c.ok(message.Nak())
+		if round > 0 {
+			_, err := c.nc.Request("$JS.API.CONSUMER.LEADER.STEPDOWN.S.c", nil, stepTime)
+			c.ok(err)
+		}
+		message = c.fetch(consumer, 1)[0]
+		c.that(time.Since(began) >= least, "after %v instead of %v", time.Since(began), least)
+	}
 }

@@ -12,6 +12,7 @@ import time
 import nats
 from nats.js import api
 
+from clustered import connected, retried
 from credentials import at
 from harness import STEP_SECONDS, Server
 from jetstream import eventually, filled, jetstream, refused
@@ -88,6 +89,23 @@ async def order_per_key(server):
         assert all(numbers == list(range(20)) for numbers in done.values()), done
         assert all(len(set(subjects)) == len(subjects) for subjects in most_busy)
         assert max(map(len, most_busy)) > 1, "subjects are processed side by side"
+
+
+async def cluster_nak_backoff_outlives_the_leader(_):
+    async with connected() as (_, js):
+        await retried(lambda: js.add_stream(name="S", num_replicas=3))
+        config = api.ConsumerConfig(metadata={"nak_backoff": "500ms,2s"})
+        sub = await retried(lambda: js.pull_subscribe("S", "C", stream="S", config=config))
+        await retried(lambda: js.publish("S", b"job", headers={"Nats-Msg-Id": "1"}))
+        [message] = await retried(lambda: sub.fetch(1, timeout=STEP_SECONDS))
+        for least, steps_down in ((0.5, False), (2, True)):
+            began = time.monotonic()
+            await message.nak()
+            if steps_down:
+                # The library has no call for a step-down.
+                await retried(lambda: js._api_request("$JS.API.CONSUMER.LEADER.STEPDOWN.S.C"))
+            [message] = await retried(lambda: sub.fetch(1, timeout=STEP_SECONDS))
+            assert time.monotonic() - began >= least, f"sooner than {least} s"
 
 
 async def read_permissions(_):
@@ -207,4 +225,5 @@ async def http_with_curl(_):
         await nc.close()
 
 
-SCENARIOS = [dead_letters, order_per_key, read_permissions, rate_limits, oidc_login, http_with_curl]
+SCENARIOS = [dead_letters, order_per_key, cluster_nak_backoff_outlives_the_leader, read_permissions, rate_limits,
+             oidc_login, http_with_curl]

@@ -24,7 +24,8 @@ pub enum Kind {
     WrongAsset,
     /// A get has returned the wrong message, or has not found a message that must stay.
     WrongRead,
-    /// A consumer has delivered a message outside its filters or beyond its `max_deliver`.
+    /// A consumer has delivered a message outside its filters, beyond its `max_deliver`, or during
+    /// the delay of a NAK.
     WrongDelivery,
     /// A consumer has delivered a message after it had confirmed the acknowledgement.
     Redelivered,

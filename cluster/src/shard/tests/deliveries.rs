@@ -197,27 +197,31 @@ fn a_raised_max_deliver_holds_for_the_next_message() {
 
 #[test]
 fn the_delay_of_a_nak_holds_over_a_change_of_leader() {
-    assert_exact_nak_delays(&[]);
+    let naks = [("-NAK 200ms", 200), ("-NAK 3s", 3_000), (r#"-NAK {"delay":50000000}"#, 50)];
+    assert_nak_delays(json!({}), naks);
 }
 
 #[test]
-fn the_delay_of_a_nak_replaces_the_backoff_for_the_next_leader_too() {
-    assert_exact_nak_delays(&[1, 3, 6]);
-    assert_exact_nak_delays(&[6, 3, 1]);
+fn the_delay_of_a_nak_grows_with_the_backoff_for_the_next_leader_too() {
+    let config = json!({ "backoff": [SECOND, 3 * SECOND, 6 * SECOND] });
+    assert_nak_delays(config, [1_000, 3_000, 6_000].map(|delay| ("-NAK 1s", delay)));
 }
 
-fn assert_exact_nak_delays(backoff_seconds: &[i64]) {
+#[test]
+fn nak_backoff_holds_over_a_change_of_leader() {
+    let config = json!({ "metadata": { "nak_backoff": "200ms,3s,5s" } });
+    assert_nak_delays(config, [200, 3_000, 5_000].map(|delay| ("-NAK", delay)));
+}
+
+/// Expects each NAK's delay in milliseconds. The leader steps down during the second delay.
+fn assert_nak_delays(mut config: serde_json::Value, naks: [(&str, u128); 3]) {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 2 }));
     let inbox = cluster.subscribe(0, "pushed");
-    let backoff: Vec<_> = backoff_seconds.iter().map(|seconds| seconds * SECOND).collect();
-    cluster.add_consumer(json!({ "deliver_subject": "pushed", "backoff": backoff }));
+    config["deliver_subject"] = "pushed".into();
+    cluster.add_consumer(config);
     cluster.fill(0..1);
     let mut message = cluster.take(inbox).remove(0);
-    for (nak, steps_down, delay) in [
-        ("-NAK 200ms", false, 200),
-        ("-NAK 3s", true, 3_000),
-        (r#"-NAK {"delay":50000000}"#, false, 50),
-    ] {
+    for ((nak, delay), steps_down) in naks.into_iter().zip([false, true, false]) {
         let sent = cluster.now;
         cluster.publish(0, &text(&message.reply), "", "", nak);
         if steps_down {

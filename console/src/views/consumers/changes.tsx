@@ -57,6 +57,10 @@ export const CONSUMER_SETTINGS: Setting[] = [
     hint: "How many messages workers may hold at once.",
   }),
   quantity("max_deliver", "Delivery limit", PLAIN, -1, { hint: "How often one message is tried." }),
+  metadata("nak_backoff", "Delays after a NAK", {
+    placeholder: "none",
+    hint: "For example 1s,10s,1m. The last delay repeats.",
+  }),
   metadata("dead_letter_subject", "Dead-letter subject", {
     placeholder: "none",
     hint: "For messages that fail. A stream must store this subject.",

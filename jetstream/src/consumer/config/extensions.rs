@@ -6,6 +6,7 @@
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, StreamConfig};
 use crate::destination::{Destination, Purpose};
+use crate::duration;
 use crate::stream::transform_of;
 use sublist::gsl::SimpleSublist;
 use sublist::subject::{self, Tokenized};
@@ -17,7 +18,15 @@ pub const DEAD_LETTER_SUBJECT: &str = "dead_letter_subject";
 pub const MAX_ACK_PENDING_PER_SUBJECT: &str = "max_ack_pending_per_subject";
 /// Metadata key: how many messages may wait for earlier ones of their subjects.
 pub const MAX_HELD_MESSAGES: &str = "max_held_messages";
+/// Metadata key: the delays of NAKs that name no delay, by delivery count, such as `1s,10s,1m`.
+pub const NAK_BACKOFF: &str = "nak_backoff";
 
+/// The most entries of [`NAK_BACKOFF`].
+const MAX_NAK_DELAYS: usize = 64;
+/// The longest text of [`NAK_BACKOFF`], which is parsed for each NAK.
+const MAX_NAK_BACKOFF_BYTES: usize = 2_048;
+/// The longest delay in [`NAK_BACKOFF`]: one year.
+const MAX_NAK_DELAY_NANOS: i64 = 365 * 24 * 3_600 * 1_000_000_000;
 /// Every held message adds about 10 bytes to the consumer's state, which is written as a whole.
 const DEFAULT_MAX_HELD: u32 = 65_536;
 /// The highest value of either number.
@@ -45,13 +54,21 @@ impl ConsumerConfig {
         self.extension(MAX_HELD_MESSAGES).and_then(count).unwrap_or(DEFAULT_MAX_HELD)
     }
 
+    /// The delay in nanoseconds for a NAK without a delay, after that many `deliveries` of the
+    /// message. The last entry of the list repeats.
+    pub(crate) fn nak_backoff(&self, deliveries: u64) -> Option<i64> {
+        let delays = nak_delays(self.extension(NAK_BACKOFF)?)?;
+        let index = usize::try_from(deliveries.saturating_sub(1)).unwrap_or(usize::MAX);
+        delays.get(index).or(delays.last()).copied()
+    }
+
     /// Whether a Go server would give up held messages undelivered. It takes each pending message
     /// for delivered once, and its state cannot say otherwise.
     pub fn go_skips_held(&self) -> bool {
         self.max_deliver == 1
     }
 
-    /// Both features settle messages one by one, which other ack policies cannot express.
+    /// All extensions settle messages one by one, which other ack policies cannot express.
     fn extension(&self, key: &str) -> Option<&str> {
         self.metadata.get(key).filter(|_| self.ack_policy == AckPolicy::Explicit)
     }
@@ -59,6 +76,18 @@ impl ConsumerConfig {
 
 fn count(text: &str) -> Option<u32> {
     text.parse().ok().filter(|count| (1..=MAX_COUNT).contains(count))
+}
+
+/// Parses the value of [`NAK_BACKOFF`] into nanoseconds.
+fn nak_delays(text: &str) -> Option<Vec<i64>> {
+    if text.len() > MAX_NAK_BACKOFF_BYTES || text.split(',').count() > MAX_NAK_DELAYS {
+        return None;
+    }
+    let parse = |entry: &str| {
+        let nanos = duration::parse(entry.trim().as_bytes()).ok()?;
+        (1..=MAX_NAK_DELAY_NANOS).contains(&nanos).then_some(nanos)
+    };
+    text.split(',').map(parse).collect()
 }
 
 /// Checks the settings in a requested configuration.
@@ -74,7 +103,15 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
         if config.ack_policy != AckPolicy::Explicit {
             return refuse(key, "requires ack policy explicit");
         }
-        if key != DEAD_LETTER_SUBJECT && count(value).is_none() {
+        if key == NAK_BACKOFF && nak_delays(value).is_none() {
+            let problem = format!(
+                "must be a list of 1 to {MAX_NAK_DELAYS} positive durations of at most a year, \
+                 such as 1s,10s,1m"
+            );
+            return refuse(key, &problem);
+        }
+        if matches!(key, MAX_ACK_PENDING_PER_SUBJECT | MAX_HELD_MESSAGES) && count(value).is_none()
+        {
             return refuse(key, &format!("must be a number from 1 to {MAX_COUNT}"));
         }
     }

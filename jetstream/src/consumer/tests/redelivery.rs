@@ -63,29 +63,71 @@ fn backoff_gives_each_redelivery_its_own_wait() {
     }
 }
 
-/// The difference between the current and the first backoff value used to be added to the delay.
-#[test]
-fn delay_of_a_nak_replaces_the_backoff() {
-    for backoff in [[20, 40, 70], [70, 40, 20]] {
-        // A stored state rounds times up to whole seconds.
-        for (restarts, tolerance_millis) in [(false, 2), (true, 1_002)] {
-            let backoff = Vec::from(backoff.map(|tenths| tenths * WAIT));
-            let mut fixture = Fixture::new(pull(|config| config.backoff = backoff.into()));
-            fixture.publish_many(1);
-            fixture.pull("r", "1");
-            for _ in 0..4 {
-                let got = fixture.take_got().pop().expect("a delivery");
-                fixture.respond(&got, "-NAK 2s");
-                if restarts {
-                    fixture = fixture.restarted();
-                }
-                fixture.pull("r", "1");
-                fixture.advance_millis(1_999);
-                assert!(fixture.got.is_empty());
-                fixture.advance_millis(tolerance_millis);
-                assert_eq!(fixture.got.len(), 1);
+/// Answers each delivery with `nak`, and expects the redeliveries after `delays` in seconds.
+fn assert_nak_delays(backoff: &[i64], nak_backoff: Option<&str>, nak: &str, delays: [u32; 4]) {
+    // A stored state rounds times up to whole seconds.
+    for (restarts, tolerance_millis) in [(false, 2), (true, 1_002)] {
+        let mut fixture = Fixture::new(pull(|config| {
+            config.backoff = backoff.iter().map(|seconds| seconds * 10 * WAIT).collect();
+            if let Some(list) = nak_backoff {
+                config.metadata.insert("nak_backoff", list);
             }
+        }));
+        fixture.publish_many(1);
+        fixture.pull("r", "1");
+        for seconds in delays {
+            let got = fixture.take_got().pop().expect("a delivery");
+            fixture.respond(&got, nak);
+            if restarts {
+                fixture = fixture.restarted();
+            }
+            fixture.pull("r", "1");
+            fixture.advance_millis((seconds * 1_000 - 1).into());
+            assert!(fixture.got.is_empty(), "{nak}: sooner than {seconds} s");
+            fixture.advance_millis(tolerance_millis);
+            assert_eq!(fixture.got.len(), 1, "{nak}: later than {seconds} s");
         }
+    }
+}
+
+#[test]
+fn delay_of_a_nak_changes_with_the_backoff() {
+    assert_nak_delays(&[1, 3, 6, 12], None, "-NAK 1s", [1, 3, 6, 12]);
+    assert_nak_delays(&[2, 4, 7], None, "-NAK 3s", [3, 5, 8, 8]);
+    assert_nak_delays(&[7, 4, 2], None, "-NAK 6s", [6, 3, 1, 1]);
+}
+
+#[test]
+fn nak_backoff_delays_only_a_nak_without_a_readable_delay() {
+    let list = Some("1s, 10s,1m");
+    for backoff in [&[][..], &[2, 4, 7], &[7, 4, 2]] {
+        assert_nak_delays(backoff, list, "-NAK", [1, 10, 60, 60]);
+        assert_nak_delays(backoff, list, "-NAK soon", [1, 10, 60, 60]);
+    }
+    assert_nak_delays(&[], list, "-NAK 2s", [2; 4]);
+}
+
+#[test]
+fn nak_backoff_does_not_delay_the_advisory_of_the_last_delivery() {
+    let mut fixture = waiting(|config| {
+        config.max_deliver = 2;
+        config.metadata.insert("nak_backoff", "1s");
+    });
+    fixture.publish_many(1);
+    let first = fixture.take_got().pop().expect("a delivery");
+    fixture.respond(&first, "-NAK");
+    fixture.advance_millis(1_002);
+    let last = fixture.take_got().pop().expect("a redelivery");
+    fixture.take_events();
+    fixture.respond(&last, "-NAK");
+    assert!(fixture.take_events().contains(&Event::MaxDeliver { stream_seq: 1, deliveries: 2 }));
+}
+
+#[test]
+fn an_invalid_stored_nak_backoff_counts_as_not_set() {
+    for (list, expected) in [("1ns,2ns", Some(1)), ("1ns,x", None), ("", None)] {
+        let config = pull(|config| config.metadata.insert("nak_backoff", list));
+        assert_eq!(config.nak_backoff(1), expected, "{list}");
     }
 }
 

@@ -93,7 +93,7 @@ pub(super) const CONSUMER: Table = table(
     "max_deliver": [2]
     "backoff": [[1SEC, 2SEC]]
     "ack_wait": [1SEC, 5SEC]
-    "metadata": [{"max_ack_pending_per_subject": "1"}, {"max_ack_pending_per_subject": "2", "max_held_messages": "5"}]
+    "metadata": [{"max_ack_pending_per_subject": "1"}, {"max_ack_pending_per_subject": "2", "max_held_messages": "5"}, {"nak_backoff": "300ms,800ms"}]
     "sample_freq": ["100%"]
     "description": ["text"]
 "#,

@@ -37,6 +37,9 @@ pub(super) struct Consumer {
     highest_delivered: u64,
     /// The messages that the consumer owed when it delivered a later message.
     pub passed: BTreeSet<MessageId>,
+    /// When the delays of the NAKs since the last check end, by the sequence and the count of the
+    /// redelivery.
+    pub delayed_until: BTreeMap<(u64, u64), Time>,
 }
 
 /// A message that a worker has received at least once.
@@ -187,7 +190,18 @@ impl Ledger {
         let sent = self.messages[id].sent;
         let is_refilled =
             stream != self.messages[id].stream() && self.stream(stream).is_doubted(sent);
+        let is_disturbed = self.is_disturbed;
         let consumer = self.consumer(asset);
+        if let Some(due) = consumer.delayed_until.remove(&(sequence, count)) {
+            let is_unchanged = consumer.requests == 1 && consumer.doubted_until.is_none();
+            require!(
+                now >= due || is_disturbed || !is_unchanged,
+                WrongDelivery,
+                stream,
+                "{asset} has delivered sequence {sequence} {:?} before the delay of its NAK ended",
+                due - now
+            );
+        }
         require!(
             consumer.may_take(subject),
             WrongDelivery,
@@ -248,6 +262,21 @@ impl Ledger {
             "{asset} has the ack floor {floor} after it has confirmed sequence {sequence}"
         );
         Ok(())
+    }
+
+    /// Records a NAK of a delivery, with the delay that the NAK names.
+    pub(crate) fn rejected(
+        &mut self,
+        asset: &str,
+        (sequence, count): (u64, u64),
+        delay: Option<Duration>,
+        now: Time,
+    ) {
+        let consumer = self.consumer(asset);
+        if let Some(rules) = &consumer.configs.confirmed {
+            let due = now + rules.nak_delay(count, delay);
+            consumer.delayed_until.insert((sequence, count + 1), due);
+        }
     }
 
     /// Records an acknowledgement or a termination before it is sent.

@@ -153,6 +153,8 @@ pub(super) struct ConsumerRules {
     pub reads_backlog: bool,
     pub start_sequence: u64,
     pub max_deliver: u64,
+    backoff: Vec<Duration>,
+    nak_backoff: Vec<Duration>,
     /// Only the acknowledgement of a message releases that message.
     pub is_explicit: bool,
     /// A delivery releases its message.
@@ -178,12 +180,20 @@ impl ConsumerRules {
         let replicas = config["num_replicas"].as_u64().unwrap_or(0);
         let is_explicit = config["ack_policy"] == "explicit";
         let threshold = Duration::from_nanos(config["inactive_threshold"].as_u64().unwrap_or(0));
+        let nak_backoff = text(&config["metadata"]["nak_backoff"]);
+        let millis = |entry: &str| {
+            let number = entry.strip_suffix("ms").and_then(|it| it.parse().ok());
+            Duration::from_millis(number.expect("programs give nak_backoff in milliseconds"))
+        };
+        let backoff = elements(&config["backoff"]).filter_map(Value::as_u64);
         ConsumerRules {
             filters: filters.map(text).filter(|filter| !filter.is_empty()).collect(),
             reads_backlog: !["new", "last", "last_per_subject"]
                 .contains(&text(&config["deliver_policy"]).as_str()),
             start_sequence: config["opt_start_seq"].as_u64().unwrap_or(0),
             max_deliver,
+            backoff: backoff.map(Duration::from_nanos).collect(),
+            nak_backoff: nak_backoff.split_terminator(',').map(millis).collect(),
             is_explicit,
             needs_no_acks: config["ack_policy"] == "none",
             is_reliable: is_explicit && max_deliver == u64::MAX,
@@ -192,6 +202,19 @@ impl ConsumerRules {
             is_in_memory: config["mem_storage"] == true,
             is_ephemeral,
             may_expire: is_ephemeral && threshold < Duration::from_secs(3_600),
+        }
+    }
+
+    /// How long a message waits after a NAK of its delivery number `count`.
+    pub(super) fn nak_delay(&self, count: u64, requested: Option<Duration>) -> Duration {
+        let entry = |list: &[Duration], count: u64| {
+            list.iter().take(count as usize).next_back().copied().unwrap_or_default()
+        };
+        match requested {
+            Some(delay) => {
+                (delay + entry(&self.backoff, count)).saturating_sub(entry(&self.backoff, 1))
+            }
+            None => entry(&self.nak_backoff, count),
         }
     }
 

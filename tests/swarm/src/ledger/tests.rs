@@ -168,3 +168,20 @@ fn a_read_may_miss_only_recent_messages() {
     };
     assert_eq!([read(5), read(10)], [None, Some(Kind::WrongRead)]);
 }
+
+#[test]
+fn no_redelivery_comes_during_the_delay_of_a_nak() {
+    let config = json!({
+        "durable_name": "c", "ack_policy": "explicit", "backoff": [1_000_000_000, 2_000_000_000],
+        "metadata": { "nak_backoff": "1000ms,5000ms" },
+    });
+    for (delay, due) in [(None, 15), (Some(second(2)), 13)] {
+        for (at, expected) in [(due - 1, Some(Kind::WrongDelivery)), (due, None)] {
+            let mut ledger = History::new(json!({}), Some(config.clone())).ledger;
+            ledger.rejected("A.c", (1, 2), delay, second(10));
+            let message = Message::new("A.x", "0");
+            let outcome = ledger.delivered("A.c", &message, (1, 3), second(0), second(at));
+            assert_eq!(outcome.err().map(|it| it.kind), expected);
+        }
+    }
+}

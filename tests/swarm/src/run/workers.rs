@@ -14,6 +14,8 @@ use std::time::Duration;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// How long a worker takes for [`Answer::AckLate`].
 const LATE_BY: Duration = Duration::from_millis(300);
+/// The delay of [`Answer::NakWithDelay`].
+const NAK_DELAY: Duration = Duration::from_millis(700);
 
 #[derive(Default)]
 pub(super) struct Worker {
@@ -259,6 +261,10 @@ impl Runner<'_> {
         self.deployment
             .note(&format!("  {consumer} delivers sequence {sequence}, count {count}: {answer:?}"));
         let id = self.ledger.delivered(consumer, message, (sequence, count), subscribed, now)?;
+        if matches!(answer, Answer::Nak | Answer::NakWithDelay) {
+            let delay = (answer == Answer::NakWithDelay).then_some(NAK_DELAY);
+            self.ledger.rejected(consumer, (sequence, count), delay, now);
+        }
 
         let received = Received { server, reply: message.reply.clone(), id, sequence };
         if answer == Answer::AckLate {
@@ -285,7 +291,7 @@ impl Runner<'_> {
         let body = match answer {
             Answer::Ack | Answer::AckSync | Answer::AckLate => "+ACK",
             Answer::Nak => "-NAK",
-            Answer::NakWithDelay => r#"-NAK {"delay": 700000000}"#,
+            Answer::NakWithDelay => &format!(r#"-NAK {{"delay": {}}}"#, NAK_DELAY.as_nanos()),
             Answer::InProgress => "+WPI",
             Answer::Term => "+TERM",
             Answer::Ignore => return,
