@@ -306,6 +306,16 @@ pub struct StreamSource {
     pub consumer: Option<StreamConsumerSource>,
 }
 
+impl StreamSource {
+    /// The API prefix of an origin in another account or domain. `domain` is this server's domain.
+    pub(crate) fn foreign_api_prefix(&self, domain: Option<&str>) -> Option<&str> {
+        let prefix = self.external.as_ref()?.api_prefix.trim_end_matches('.');
+        let named = prefix.strip_prefix("$JS.").and_then(|rest| rest.strip_suffix(".API"));
+        let is_own = prefix == "$JS.API" || (domain.is_some() && named == domain);
+        (!is_own).then_some(prefix)
+    }
+}
+
 /// Limits and defaults for the consumers of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

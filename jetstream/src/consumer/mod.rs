@@ -123,6 +123,7 @@ pub(crate) use sourcing::OUTDATED_THRESHOLD;
 pub use subject_order::{Index, Indexing};
 use subjects::Names;
 pub use subjects::{AckFormat, ConsumerContext};
+pub(crate) use unserved::NO_RESPONDERS;
 pub use unserved::{Failure, OpenPull, Unserved};
 
 /// Looks up subscription interest in deliver and reply subjects.

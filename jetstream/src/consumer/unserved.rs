@@ -15,7 +15,7 @@ use std::time::Duration;
 
 const LEADERSHIP_CHANGE: &str = "NATS/1.0 409 Leadership Change\r\n\r\n";
 const CONSUMER_DELETED: &str = "NATS/1.0 409 Consumer Deleted\r\n\r\n";
-const NO_RESPONDERS: &str = "NATS/1.0 503\r\n\r\n";
+pub(crate) const NO_RESPONDERS: &str = "NATS/1.0 503\r\n\r\n";
 
 /// What it takes to end the pull requests with one reply subject after their leader is gone.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -17,6 +17,7 @@ mod admission;
 mod archives;
 mod connection;
 mod deployment;
+mod equal_names;
 mod forms;
 mod load;
 mod memory;

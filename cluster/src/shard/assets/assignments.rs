@@ -331,6 +331,11 @@ impl Hosting {
         if let Change::Stream(stream, _) | Change::NoStream(stream, _) = change {
             let config = matches!(change, Change::Stream(..)).then_some(&stream.stream.config);
             cx.out.stream_changed(stream.account(), stream.name(), config);
+            cx.engine.context(cx.now, cx.out).record_stream_name(
+                stream.account(),
+                stream.name(),
+                config,
+            );
         }
 
         self.fallbacks.follow(change, cx);

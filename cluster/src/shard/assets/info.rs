@@ -213,7 +213,8 @@ pub(crate) fn show_asset(
         let go_peer = assets.replicas().group_id(local).and_then(|id| cx.groups.go_server_in(id));
         let streams = cx.meta.assignments().streams(&asset.account);
         go_peer.map(|peer| format!("{} is a Go server", cx.nodes.name(peer))).or_else(|| {
-            answering_mirror(&asset.stream, streams.map(|found| &found.assignment.stream.config))
+            let configs = streams.map(|found| &found.assignment.stream.config);
+            answering_mirror(&asset.stream, cx.engine.settings().domain.as_deref(), configs)
         })
     };
 

@@ -117,6 +117,9 @@ impl Shard {
 
         // Another shard may keep the counters alive until the account is added again.
         self.count_usage(name);
+        let offline: Vec<_> =
+            self.offline.of_account(name).map(|it| it.config.name.clone()).collect();
+        offline.iter().for_each(|stream| self.context(now, out).forget_stream_name(name, stream));
         self.offline.remove_account(name, &self.catalog);
         self.accounts.remove(name, out);
         Some(closing)

@@ -75,7 +75,8 @@ impl InfoOptions {
             Some(view) => view.stale_reads.clone(),
             None => {
                 let assignments = cx.catalog.assignments();
-                answering_mirror(&config.name, assignments.configs(stream.account()))
+                let domain = cx.settings.domain.as_deref();
+                answering_mirror(&config.name, domain, assignments.configs(stream.account()))
             }
         };
         StreamInfo {

@@ -40,6 +40,8 @@ impl Shard {
         if removed.as_ref().is_err_and(|error| error.kind() != std::io::ErrorKind::NotFound) {
             // Its files are still there, and the next start would find them.
             self.offline.insert(account, offline, &self.catalog);
+        } else {
+            self.context(now, out).forget_stream_name(account, name);
         }
         then(
             self,
@@ -126,6 +128,7 @@ impl Shard {
         self.schedule.forget(Asset::Stream(id));
         self.replies.set_publish_acks(&mut entry.held, 0);
         self.catalog.assignments().unassign(&entry.account, &entry.name);
+        self.context(now, out).forget_stream_name(&entry.account, &entry.name);
         self.accounts.set_stream(&entry.account, &entry.name, None);
         self.run_step(entry.subscriptions.forget_subjects(), now, out);
         Some(entry)

@@ -1,14 +1,20 @@
 //! A stream's subscriptions: its subjects, direct gets, its mirror or sources, and its consumers.
 
-use crate::config::ConsumerConfig;
+use crate::admission::Cause;
+use crate::config::{ConsumerConfig, StreamConfig};
+use crate::consumer::NO_RESPONDERS;
 use crate::consumer::subjects::{ack_subscription, next_subscription};
 use crate::shard::ids::GlobalStreamId;
+use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{NextStep, Progress};
-use crate::shard::{ConsumerId, Host, ShardContext, StreamId, StreamKey, Target, Watcher};
+use crate::shard::{
+    ConsumerId, Host, Incoming, Outgoing, ShardContext, StreamId, StreamKey, Target, Watcher,
+};
 use crate::stream::{Standby, Stream, SubscriptionId};
 use crate::util::work_counter;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
+use sublist::subject::tokens;
 
 /// The queue group of the servers that answer direct gets.
 const DIRECT_QUEUE: &str = "_sys_";
@@ -29,16 +35,74 @@ pub(crate) struct Subscriptions {
     changes: Option<Box<SubjectChanges>>,
     /// For direct gets, with their targets.
     direct: Vec<(String, Target)>,
+    /// The stream is a mirror whose origin's name is ambiguous in the mirror's account.
+    is_excluded: bool,
+    /// The generation of the catalog's names from which `is_excluded` was read.
+    names_generation: u64,
     sources: BTreeSet<SubscriptionId>,
     /// Some consumer takes acknowledgements, so the stream is subscribed to the version 2 ack
     /// subjects.
     takes_acks: bool,
 }
 
+impl ShardContext<'_> {
+    /// Records that a single server no longer has a stream. In a cluster, names follow assignments.
+    pub(crate) fn forget_stream_name(&mut self, account: &str, name: &str) {
+        if self.settings.clustered.is_none() {
+            self.record_stream_name(account, name, None);
+        }
+    }
+
+    /// Records the configuration or the removal of a stream, on whichever server the stream runs.
+    /// The mirrors of external streams with the same name then update their subscriptions.
+    pub fn record_stream_name(&mut self, account: &str, name: &str, config: Option<&StreamConfig>) {
+        // One shard records each stream, so that the changes keep their order.
+        if !self.shard.holds(account, name) {
+            return;
+        }
+        let mirrors = self.catalog.get_names.set(&StreamKey::new(account, name), config);
+        if mirrors.is_empty() {
+            return;
+        }
+
+        // Only the completion of a job can reach other streams. Until then,
+        // `Subscriptions::redirect_get` keeps the mirrors from answering.
+        let owner = account.to_owned();
+        self.jobs.spawn(
+            JobClass::Short,
+            account,
+            || (),
+            move |shard, (), now, out| {
+                for name in mirrors {
+                    let mirror = StreamKey { account: owner.clone(), name };
+                    let holder = shard.shard().holder_of(&mirror.account, &mirror.name);
+                    shard.exchange.send(holder, move |shard, now, out| {
+                        let Some(id) = shard.hosted(&mirror.account, &mirror.name) else { return };
+                        shard.with_stream(id, now, out, |it, cx| {
+                            it.subscriptions.update_direct(&it.stream, cx)
+                        });
+                    });
+                }
+                shard.run_exchange(now, out);
+            },
+        );
+    }
+}
+
 impl Subscriptions {
     pub(crate) fn new(id: StreamId, stream: StreamKey) -> Subscriptions {
         let (subjects, direct, sources) = Default::default();
-        Subscriptions { id, stream, subjects, changes: None, direct, sources, takes_acks: false }
+        Subscriptions {
+            id,
+            stream,
+            subjects,
+            changes: None,
+            direct,
+            is_excluded: false,
+            names_generation: 0,
+            sources,
+            takes_acks: false,
+        }
     }
 
     fn subscribe(&self, subject: &str, queue: Option<&str>, target: Target, out: &mut dyn Host) {
@@ -56,11 +120,12 @@ impl Subscriptions {
         // In a cluster, rate limits follow the assignments, which every server has.
         if cx.settings.clustered.is_none() {
             cx.out.stream_changed(&self.stream.account, &self.stream.name, Some(config));
+            cx.record_stream_name(&self.stream.account, &self.stream.name, Some(config));
         }
         // A sealed stream subscribes too, so that publishers get an error.
         let listens = stream.leads() || stream.standby().is_some();
         self.set_subjects(if listens { config.subjects.clone() } else { [].into() });
-        self.update_direct(stream, cx.out);
+        self.update_direct(stream, cx);
     }
 
     /// Gives up the stream's subjects. [`Subscriptions::apply_changes`] must follow.
@@ -97,13 +162,25 @@ impl Subscriptions {
 
     /// Subscribes to direct gets as the configuration says. A replica serves them only while it is
     /// current, or has the only copy of a stream that is being scaled.
-    pub(crate) fn update_direct(&mut self, stream: &Stream, out: &mut dyn Host) {
-        let config = stream.config();
+    pub(crate) fn update_direct(&mut self, stream: &Stream, cx: &mut ShardContext<'_>) {
+        let (config, out) = (stream.config(), &mut *cx.out);
+        let StreamKey { account, name } = &self.stream;
+        self.names_generation = cx.catalog.get_names.generation();
+        let is_excluded = cx.catalog.get_names.excludes(account, config);
+        if is_excluded && !self.is_excluded {
+            out.warn_rate_limited(&format!(
+                "JetStream mirror '{account} > {name}' answers no direct gets for its origin, because \
+                 another stream or origin has the same name; read the mirror under its own name"
+            ));
+        }
+        self.is_excluded = is_excluded;
+
+        let origin = if is_excluded { None } else { stream.served_origin() };
         let status = stream.replica_status();
         let serves = stream.standby() == Some(Standby::Scaling)
             || (status.is_current && (stream.leads() || !status.avoids_gets));
         let own = config.allow_direct.then(|| (self.stream.name.as_str(), vec![">"]));
-        let names = own.into_iter().chain(stream.served_origin()).filter(|_| serves);
+        let names = own.into_iter().chain(origin).filter(|_| serves);
         let wanted: Vec<_> =
             names.flat_map(|(name, filters)| direct_subjects(name, &filters, self.id)).collect();
 
@@ -116,6 +193,36 @@ impl Subscriptions {
                 self.direct.push(direct);
             }
         }
+    }
+
+    /// Publishes a direct get again if the get has reached a mirror under a name that has become
+    /// ambiguous. Returns `false` if the stream must answer the get.
+    pub(crate) fn redirect_get(
+        &mut self,
+        get: &Incoming,
+        stream: &Stream,
+        cx: &mut ShardContext<'_>,
+    ) -> bool {
+        if !stream.config().mirror_direct {
+            return false;
+        }
+        if self.names_generation != cx.catalog.get_names.generation() {
+            self.update_direct(stream, cx);
+        }
+        let StreamKey { account, name } = &self.stream;
+        // The subject is `$JS.API.DIRECT.GET.NAME`, with or without further tokens.
+        if !self.is_excluded || tokens(&get.subject).nth(4) == Some(name.as_bytes()) {
+            return false;
+        }
+
+        let request = Outgoing::new(Cause::Request, &get.subject, &get.payload);
+        let request = Outgoing { reply: &get.reply, header: &get.header, ..request };
+        if !cx.out.send(account, self.id.client(), request) && !get.reply.is_empty() {
+            let status =
+                Outgoing { header: NO_RESPONDERS.as_bytes(), ..Outgoing::answer(&get.reply, b"") };
+            cx.out.send(account, self.id.client(), status);
+        }
+        true
     }
 
     pub(crate) fn has_source(&self, source: SubscriptionId) -> bool {

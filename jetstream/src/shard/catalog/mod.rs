@@ -16,6 +16,7 @@
 //! takes then is that of the accounts.
 
 mod accounts;
+mod get_names;
 mod planner;
 pub(crate) mod validate;
 
@@ -43,6 +44,7 @@ const MAX_EXAMINED: usize = 200_000;
 pub(crate) struct Catalog {
     pub usage: Arc<ServerUsage>,
     pub batch_count: Arc<BatchCount>,
+    pub get_names: get_names::GetNames,
     /// The longest duplicate window of a stream in nanoseconds; 0 for any.
     max_duplicate_window: i64,
     accounts: Mutex<BTreeMap<String, accounts::KnownAccount>>,
@@ -125,6 +127,7 @@ impl Catalog {
             max_duplicate_window: settings.max_duplicate_window,
             accounts: Mutex::default(),
             batch_count: Arc::default(),
+            get_names: get_names::GetNames::new(settings.domain.clone()),
             counters: Mutex::default(),
             directories: Mutex::default(),
             opening: Mutex::default(),

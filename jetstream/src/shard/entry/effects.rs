@@ -233,7 +233,7 @@ impl StreamEntry {
         }
         cx.bound_kept_messages(self);
         if changes_gets {
-            self.subscriptions.update_direct(&self.stream, cx.out);
+            self.subscriptions.update_direct(&self.stream, cx);
         }
         if let Some(error) = failed {
             cx.commits.set_broken(self.id, error.needs_restart());

@@ -192,6 +192,8 @@ impl StreamEntry {
         match target {
             Target::Publish(_) => self.publish(message, None, cx),
             Target::Source(_, source) => self.source_message(source, message, cx),
+            Target::DirectGet(_) | Target::DirectGetLast(_)
+                if self.subscriptions.redirect_get(&message, &self.stream, cx) => {}
             Target::DirectGet(_) => self.direct_get(&message, None, cx),
             Target::DirectGetLast(_) => self.direct_get(&message, Some(last_subject(subject)), cx),
             Target::StreamAck(_) => {

@@ -129,7 +129,7 @@ impl StreamEntry {
     pub fn stand_by(&mut self, standby: Option<Standby>, cx: &mut ShardContext<'_>) {
         self.stream.set_standby(standby);
         if self.stream.leads() {
-            self.subscriptions.update_direct(&self.stream, cx.out);
+            self.subscriptions.update_direct(&self.stream, cx);
         } else {
             self.update_subscriptions(cx);
         }
@@ -243,7 +243,7 @@ impl StreamEntry {
         if before.is_current != replica_status.is_current
             || before.avoids_gets != replica_status.avoids_gets
         {
-            self.subscriptions.update_direct(&self.stream, cx.out);
+            self.subscriptions.update_direct(&self.stream, cx);
         }
         if replica_status.age_rule != before.age_rule
             && (self.stream.config().max_age > 0 || self.stream.config().allow_msg_ttl)

@@ -292,6 +292,10 @@ impl Shard {
     fn keep_offline(&mut self, account: &str, stream: OfflineStream, out: &mut dyn Host) {
         let (name, reason) = (&stream.config.name, &stream.reason);
         out.log(Level::Warn, &format!("  Stream '{account} > {name}' is offline: {reason}"));
+        if self.settings().clustered.is_none() {
+            // A mirror that has already subscribed notices the change at its next get.
+            self.catalog.get_names.set(&StreamKey::new(account, name), Some(&stream.config));
+        }
         self.offline.insert(account, stream, &self.catalog);
     }
 

@@ -6,6 +6,8 @@
 //!
 //! A mirror that is configured to copy a part of its origin answers only for the subjects of which
 //! it has every message: for the others it would deny that they have a value.
+//!
+//! The shard also keeps a mirror from answering under an ambiguous name (`catalog/get_names.rs`).
 
 use super::link::Link;
 use crate::config::{RetentionPolicy, StreamConfig};
