@@ -156,8 +156,8 @@ interventions! {
 
     /// See [`crate::working_memory`].
     WorkingMemory = "working_memory",
-        "JetStream refused a request or paused a consumer, because the account's working memory is \
-         full",
+        "JetStream refused a request, paused a consumer or will not resend a pull request, because \
+         the account's working memory is full",
         "find the largest use under working_memory in /jsz?accounts=true, or raise \
          max_working_memory";
 }

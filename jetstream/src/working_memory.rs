@@ -38,11 +38,13 @@ pub enum Use {
     Pending,
     /// Strong reads and confirmations of acknowledgements that wait for a stream's quorum.
     Replies,
+    /// The pull requests that the connections of clients keep in order to send them again.
+    OwnedPulls,
 }
 
 impl Use {
     /// All uses, in the order of their discriminants.
-    pub const ALL: [Use; 7] = [
+    pub const ALL: [Use; 8] = [
         Use::MessageIds,
         Use::Batches,
         Use::Proposals,
@@ -50,6 +52,7 @@ impl Use {
         Use::Pulls,
         Use::Pending,
         Use::Replies,
+        Use::OwnedPulls,
     ];
 
     /// The name in `/jsz` and in the label of the metric.
@@ -62,6 +65,7 @@ impl Use {
             Use::Pulls => "pulls",
             Use::Pending => "pending",
             Use::Replies => "replies",
+            Use::OwnedPulls => "owned_pulls",
         }
     }
 
@@ -70,12 +74,14 @@ impl Use {
     fn share_of(self, limit: u64) -> u64 {
         match self {
             Use::MessageIds | Use::Batches | Use::Proposals => limit,
-            Use::Deliveries | Use::Pulls | Use::Pending | Use::Replies => limit / 4,
+            Use::Deliveries | Use::Pulls | Use::Pending | Use::Replies | Use::OwnedPulls => {
+                limit / 4
+            }
         }
     }
 }
 
-/// The meter of one account. All shards of a server share it.
+/// The meter of one account. All shards and connections of a server share it.
 #[derive(Debug)]
 pub struct WorkingMemory {
     limit: AtomicU64,
@@ -96,11 +102,16 @@ pub struct WorkingMemoryReport {
 impl Default for WorkingMemory {
     /// A meter without a limit.
     fn default() -> Self {
-        WorkingMemory { limit: AtomicU64::new(u64::MAX), by_use: Default::default() }
+        WorkingMemory::with_limit(u64::MAX)
     }
 }
 
 impl WorkingMemory {
+    /// A meter with a limit in bytes.
+    pub fn with_limit(limit: u64) -> WorkingMemory {
+        WorkingMemory { limit: AtomicU64::new(limit), by_use: Default::default() }
+    }
+
     /// Sets the limit to the account's storage limit, kept within the server's `bounds`.
     /// `storage_limit` is `None` if the account may store any amount in memory or in files.
     pub fn set_limit(&self, storage_limit: Option<u64>, bounds: &RangeInclusive<u64>) {
@@ -162,14 +173,14 @@ mod tests {
     fn each_use_gets_its_share_and_keeps_a_reserve_in_a_full_meter() {
         let memory = WorkingMemory::default();
         memory.set_limit(Some(64 * MIB), &(0..=u64::MAX));
-        assert_eq!(Use::ALL.map(|it| fill(&memory, it).1), [64, 64, 64, 16, 16, 16, 16]);
+        assert_eq!(Use::ALL.map(|it| fill(&memory, it).1), [64, 64, 64, 16, 16, 16, 16, 16]);
         assert_eq!(memory.report().used, 0);
 
         let together = Use::ALL.map(|it| fill(&memory, it));
-        assert_eq!(together.each_ref().map(|(_, size)| *size), [64, 4, 4, 4, 4, 4, 4]);
+        assert_eq!(together.each_ref().map(|(_, size)| *size), [64, 4, 4, 4, 4, 4, 4, 4]);
         assert_eq!(fill(&memory, Use::Pulls).1, 1, "a new owner can make progress");
         let report = memory.report();
-        assert_eq!((report.used, report.uses["pulls"]), (88 * MIB, 4 * MIB));
+        assert_eq!((report.used, report.uses["pulls"]), (92 * MIB, 4 * MIB));
     }
 
     #[test]

@@ -30,7 +30,7 @@ use std::ops::Range;
 use std::time::Duration;
 use xxhash_rust::xxh64::xxh64;
 
-/// How often the driver checks who receives the open requests.
+/// How often the driver checks who receives the open requests, unless an account has very many.
 pub const RECEIVERS_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before requests are resent. The statuses and deliveries of one event arrive within it.
 const RESEND_DELAY: Duration = Duration::from_millis(10);
@@ -248,6 +248,15 @@ impl PullOwner {
     /// The number of open requests. Each takes about a kilobyte at most.
     pub fn open_requests(&self) -> usize {
         self.replies.iter().map(|reply| reply.requests.len()).sum()
+    }
+
+    /// The bytes that the owner has allocated.
+    pub fn heap_bytes(&self) -> usize {
+        self.subject.len()
+            + self.replies.capacity() * size_of::<OpenReply>()
+            + self.replies.iter().map(OpenReply::heap_bytes).sum::<usize>()
+            + self.copies.capacity() * size_of::<Duration>()
+            + self.pin.as_ref().map_or(0, |pin| pin.id.capacity())
     }
 
     /// Records a request that the client has published.
@@ -515,7 +524,7 @@ impl PullOwner {
     }
 
     fn forget_requests(&mut self) {
-        self.replies.clear();
+        self.replies = Vec::new();
         self.must_replace = true;
     }
 
@@ -640,6 +649,17 @@ impl OpenReply {
     fn add(&mut self, open: OpenRequest) {
         self.expected.add(open.counts());
         self.requests.push_back(open);
+    }
+
+    fn heap_bytes(&self) -> usize {
+        let of_request = |open: &OpenRequest| {
+            let priority = open.request.priority.as_deref();
+            open.header.len()
+                + priority.map_or(0, |it| size_of_val(it) + it.group.capacity() + it.id.capacity())
+        };
+        self.subject.len()
+            + self.requests.capacity() * size_of::<OpenRequest>()
+            + self.requests.iter().map(of_request).sum::<usize>()
     }
 
     fn is_complete(&self) -> bool {

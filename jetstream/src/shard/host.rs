@@ -5,7 +5,9 @@ use crate::admission::{Cause, Receiver};
 use crate::config::StreamConfig;
 use crate::intervention::Intervention;
 use crate::stream::SubscriptionId;
+use crate::working_memory::WorkingMemory;
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// The internal client that sends a message in an account: a stream, or the API.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
@@ -223,6 +225,11 @@ pub trait Host {
     /// counts, so this says nothing about another server.
     fn reaches(&self, account: &str, subject: &[u8]) -> bool {
         self.has_interest(account, subject)
+    }
+
+    /// The meter that the account's connections charge too. A driver without connections has none.
+    fn working_memory(&self, _account: &str) -> Option<Arc<WorkingMemory>> {
+        None
     }
 
     /// Whether one account is known to import any service of another.

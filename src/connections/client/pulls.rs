@@ -10,9 +10,9 @@ use crate::connections::in_turn;
 use crate::core::account::TrafficBatch;
 use crate::core::auth::read_permissions::Published;
 use crate::core::delivery::{Fanout, Origin, OwnedMessage};
-use crate::core::peers::pulls::{OwnedPulls, PullInbox, Receivers};
+use crate::core::peers::pulls::{OwnedPulls, Receivers};
 use crate::core::subscription::Subscription;
-use ::sublist::{Matches, Subscription as _, steps};
+use ::sublist::{Matches, Subscription as _};
 use eventloop::Io;
 use jetstream::consumer::{OwnerEffect, PublishedPull, PullAction, PullOutcome, PullOwner};
 use parser::client::Pub;
@@ -54,12 +54,11 @@ impl Client {
             body: p.body(),
         };
         let action = self.shared.with_pulls(|pulls| {
-            pulls.add(&sub, || {
+            let has_room = pulls.admit(&self.account, &sub, p.subject, || {
                 let random =
                     u64::from(fanout.random_bits()) << 32 | u64::from(fanout.random_bits());
                 PullOwner::new(&self.account.name, sub.subject(), random)
             });
-            let has_room = pulls.has_room();
             let (action, deadline) = pulls.change(&sub, |inbox, now| {
                 match receivers {
                     Some(receivers) if has_room => inbox.set_receivers(receivers, now),
@@ -93,19 +92,20 @@ impl Client {
         if self.reason.is_some() || !self.shared.traits().owns_pulls() {
             return;
         }
-        let due = self.shared.with_pulls(|pulls| {
+        let now = self.shared.with_pulls(|pulls| {
             // A timer cannot be cancelled, so an earlier timer may have taken this timer's place.
             pulls.timer_tick.take_if(|tick| *tick <= io.now)?;
-            let now = pulls.now();
-            let due = pulls.open().filter(|inbox| inbox.deadline() <= now).take(MAX_SERVED);
-            let named =
-                due.map(|inbox| (inbox.subscription.clone(), inbox.owner.subject().clone()));
-            Some(named.collect::<Vec<_>>())
+            Some(pulls.now())
         });
-        let Some(due) = due else { return };
+        let Some(now) = now else { return };
 
         fanout.trace = self.shared.server.log.trace_enabled();
-        for (sub, subject) in due {
+        for _ in 0..MAX_SERVED {
+            let due = self.shared.with_pulls(|pulls| {
+                let inbox = pulls.take_due(now)?;
+                Some((inbox.subscription.clone(), inbox.owner.subject().clone()))
+            });
+            let Some((sub, subject)) = due else { break };
             self.serve_owner(fanout, io, &sub, &subject);
             if !io.within_budget() {
                 break;
@@ -119,7 +119,7 @@ impl Client {
     pub(super) fn arm_pulls_timer(&self, io: &mut Io<'_>) {
         if self.shared.traits().owns_pulls() {
             self.shared.with_pulls(|pulls| {
-                if let Some(deadline) = pulls.open().map(PullInbox::deadline).min() {
+                if let Some(deadline) = pulls.deadline() {
                     arm_timer(pulls, io, deadline);
                 }
             });
@@ -151,9 +151,9 @@ impl Client {
 
     /// Returns `None` if the lookup takes more than [`MAX_LOOKUP_STEPS`].
     fn look_up_receivers(&self, io: &mut Io<'_>, subject: &[u8]) -> Option<Receivers> {
-        let (spent, receivers) = steps::of(|| Receivers::of(&self.account, subject));
-        io.stager.charge(spent);
-        (spent <= MAX_LOOKUP_STEPS).then_some(receivers)
+        let receivers = Receivers::of(&self.account, subject);
+        io.stager.charge(receivers.steps);
+        (receivers.steps <= MAX_LOOKUP_STEPS).then_some(receivers)
     }
 
     fn serve_owner(

@@ -37,6 +37,8 @@ use gateway_replies::GatewayReplyMap;
 use imports::Shadowed;
 use interventions::{Interventions, LogDeadlines};
 use jetstream::rate_limit::RateLimit;
+use jetstream::util::meter::Meter;
+use jetstream::working_memory::{DEFAULT_MIN_BYTES, WorkingMemory};
 use mappings::DomainMappings;
 use rate_limits::RateLimits;
 use remote_connections::RemoteConnections;
@@ -180,6 +182,10 @@ pub struct Account {
     pub rate_limits: RateLimits,
     /// What delivery needs to know about the account's streams.
     pub stream_facts: StreamFacts,
+    /// The meter of the account's working memory. JetStream sets the limit, if JetStream runs here.
+    pub working_memory: Arc<WorkingMemory>,
+    /// The steps that one lookup of the receivers of all owned pull requests takes.
+    pub(crate) pull_lookup_steps: Meter,
     /// The subscriptions that take the messages for consumers without a leader.
     pub fallbacks: Fallbacks,
     /// The account's message and byte counters.
@@ -251,6 +257,8 @@ impl Account {
             updated: Mutex::new(SystemTime::now()),
             rate_limits: RateLimits::default(),
             stream_facts: StreamFacts::default(),
+            working_memory: Arc::new(WorkingMemory::with_limit(DEFAULT_MIN_BYTES)),
+            pull_lookup_steps: Meter::default(),
             fallbacks: Fallbacks::default(),
             traffic: Traffic::default(),
             link_traffic: Arc::default(),

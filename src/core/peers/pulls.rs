@@ -2,28 +2,65 @@
 //!
 //! The connection's reactor adds and resends requests (`connections/client/pulls.rs`). The threads
 //! that deliver to the connection count the messages (`delivery/pulls.rs`).
+//!
+//! Invariant: the account is charged for the memory of all owners, and for the lookups that their
+//! open requests repeat. No operation visits the owners that are not due, except at shutdown.
 
 use crate::core::account::Account;
 use crate::core::subscription::{Destination, Subscription};
-use ::sublist::{Matches, Subscription as _};
-use ahash::AHashMap;
+use ::sublist::{Matches, Subscription as _, steps};
+use ahash::{AHashMap, AHashSet};
 use jetstream::consumer::{PullOwner, RECEIVERS_INTERVAL, ReceiverChange};
+use jetstream::intervention::Intervention;
+use jetstream::util::meter::Charge;
+use jetstream::working_memory::Use;
 use smallvec::SmallVec;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-/// The open requests of one connection: 8 MiB at most. Further requests have no owner.
+/// The open requests of one connection. Further requests have no owner.
 const MAX_OPEN_REQUESTS: usize = 8_192;
+/// An inbox's entries in the tables of [`OwnedPulls`], which are partly empty.
+const ENTRY_BYTES: usize = 96;
+/// The [`steps`] that an account's repeated lookups may take in each [`RECEIVERS_INTERVAL`]: enough
+/// for about 5,000 ordinary subscriptions. An account that needs more gets a longer interval.
+const STEPS_PER_INTERVAL: u64 = 400_000;
+/// The cost in steps of serving an inbox, besides the match.
+const STEPS_PER_INBOX: usize = 64;
+/// The cost in steps of checking the deadline of an open request.
+const STEPS_PER_REQUEST: usize = 4;
+/// A connection's steps are rounded down to this unit. An ordinary worker is therefore not charged,
+/// never writes the shared meter, and keeps the shortest interval.
+const ROUNDING_STEPS: usize = 512;
 
 /// The owners of one connection, one for each subscription that has had a pull request.
 pub(crate) struct OwnedPulls {
     /// The instant from which the owners count their time.
     epoch: Instant,
     /// By the address of the subscription.
-    inboxes: AHashMap<usize, PullInbox>,
-    open_requests: usize,
+    inboxes: AHashMap<usize, Box<PullInbox>>,
+    /// The addresses of the subscriptions whose first request has found no room. A later owner
+    /// could not attribute their messages.
+    unowned: AHashSet<usize>,
+    /// The `scheduled` time and the address of each inbox that has such a time.
+    schedule: BTreeSet<(Duration, usize)>,
+    /// The sum over all inboxes.
+    cost: Cost,
+    memory: Charge,
+    lookup_steps: Charge,
+    /// The id of the account that has the two charges.
+    charged_account: Option<u32>,
     /// The reactor's tick for which the connection's timer is armed.
     pub(crate) timer_tick: Option<u64>,
+}
+
+/// What inboxes hold, and what one lookup of their receivers takes.
+#[derive(Clone, Copy, Default)]
+struct Cost {
+    requests: usize,
+    bytes: usize,
+    steps: usize,
 }
 
 /// A subscription that gets the messages of pull requests.
@@ -33,6 +70,12 @@ pub(crate) struct PullInbox {
     receivers: Receivers,
     /// When `receivers` is looked up next.
     lookup_due: Duration,
+    /// The connection's interval between lookups when the inbox was last due.
+    lookup_interval: Duration,
+    /// No later than the deadline, if requests are open and the inbox is not being served.
+    scheduled: Option<Duration>,
+    /// The inbox's part of the connection's cost.
+    charged: Cost,
 }
 
 /// The subscriptions through which a pull request leaves for its consumer.
@@ -44,12 +87,23 @@ pub(crate) struct Receivers {
     links: SmallVec<[Weak<Subscription>; 2]>,
     /// The subject belongs to this server's JetStream.
     pub(crate) is_local: bool,
+    /// The [`steps`] that the lookup has taken.
+    pub(crate) steps: usize,
 }
 
 impl OwnedPulls {
     pub(super) fn new() -> OwnedPulls {
-        let inboxes = AHashMap::new();
-        OwnedPulls { epoch: Instant::now(), inboxes, open_requests: 0, timer_tick: None }
+        OwnedPulls {
+            epoch: Instant::now(),
+            inboxes: AHashMap::new(),
+            unowned: AHashSet::new(),
+            schedule: BTreeSet::new(),
+            cost: Cost::default(),
+            memory: Charge::default(),
+            lookup_steps: Charge::default(),
+            charged_account: None,
+            timer_tick: None,
+        }
     }
 
     /// The time of the owners.
@@ -57,53 +111,145 @@ impl OwnedPulls {
         self.epoch.elapsed()
     }
 
-    /// Whether the connection may own another request.
-    pub(crate) fn has_room(&self) -> bool {
-        self.open_requests < MAX_OPEN_REQUESTS
-    }
-
-    /// Gives a subscription the owner that `create` returns, unless the subscription has an owner.
-    pub(crate) fn add(
+    /// Returns whether the connection may own another request to `subject`. If so, the subscription
+    /// gets the owner that `create` returns, unless the subscription has an owner.
+    pub(crate) fn admit(
         &mut self,
+        account: &Account,
         subscription: &Arc<Subscription>,
+        subject: &[u8],
         create: impl FnOnce() -> PullOwner,
-    ) {
-        self.inboxes.entry(Arc::as_ptr(subscription).addr()).or_insert_with(|| PullInbox {
-            subscription: subscription.clone(),
-            owner: create(),
-            receivers: Receivers::default(),
-            lookup_due: Duration::ZERO,
-        });
+    ) -> bool {
+        let address = Arc::as_ptr(subscription).addr();
+        // Another thread may have ended the subscription, and nothing would remove a new entry.
+        if subscription.is_closed() || self.unowned.contains(&address) {
+            return false;
+        }
+        if self.charged_account.replace(account.id) != Some(account.id) {
+            self.memory = account.working_memory.charge(Use::OwnedPulls);
+            self.lookup_steps = account.pull_lookup_steps.charge(0);
+        }
+
+        let has_memory = account.working_memory.admits(Use::OwnedPulls, &self.memory);
+        if !has_memory {
+            account.intervene(Intervention::WorkingMemory, subject);
+        }
+        let has_room = has_memory && self.cost.requests < MAX_OPEN_REQUESTS;
+        if has_room {
+            self.inboxes.entry(address).or_insert_with(|| {
+                Box::new(PullInbox {
+                    subscription: subscription.clone(),
+                    owner: create(),
+                    receivers: Receivers::default(),
+                    lookup_due: Duration::ZERO,
+                    lookup_interval: RECEIVERS_INTERVAL,
+                    scheduled: None,
+                    charged: Cost::default(),
+                })
+            });
+        } else if !self.inboxes.contains_key(&address) {
+            self.unowned.insert(address);
+        }
+        has_room
     }
 
     /// Forgets the requests of a subscription that has ended.
     pub(crate) fn remove(&mut self, subscription: &Arc<Subscription>) {
-        if let Some(inbox) = self.inboxes.remove(&Arc::as_ptr(subscription).addr()) {
-            self.open_requests -= inbox.owner.open_requests();
+        let address = Arc::as_ptr(subscription).addr();
+        self.unowned.remove(&address);
+        if let Some(inbox) = self.inboxes.remove(&address) {
+            if let Some(at) = inbox.scheduled {
+                self.schedule.remove(&(at, address));
+            }
+            let capacity = 2 * (self.inboxes.len() + 1);
+            self.inboxes.shrink_to(capacity);
+            self.recharge(inbox.charged, Cost::default());
         }
     }
 
+    /// Replaces the cost of one inbox.
+    fn recharge(&mut self, old: Cost, new: Cost) {
+        let Cost { requests, bytes, steps } = &mut self.cost;
+        *requests = *requests - old.requests + new.requests;
+        *bytes = *bytes - old.bytes + new.bytes;
+        *steps = *steps - old.steps + new.steps;
+        self.memory.set_rounded(*bytes as u64);
+        self.lookup_steps.set((*steps - *steps % ROUNDING_STEPS) as u64);
+    }
+
     /// Calls `change` with a subscription's inbox and the time. Returns `None` if the subscription
-    /// has had no pull request.
+    /// has no owner.
     pub(crate) fn change<R>(
         &mut self,
         subscription: &Arc<Subscription>,
         change: impl FnOnce(&mut PullInbox, Duration) -> R,
     ) -> Option<R> {
-        let inbox = self.inboxes.get_mut(&Arc::as_ptr(subscription).addr())?;
-        self.open_requests -= inbox.owner.open_requests();
+        let address = Arc::as_ptr(subscription).addr();
+        let inbox = self.inboxes.get_mut(&address)?;
         let result = change(inbox, self.epoch.elapsed());
-        self.open_requests += inbox.owner.open_requests();
+
+        let cost = inbox.cost();
+        // A deadline that has moved back keeps its entry, so deliveries do not change the schedule.
+        if cost.requests > 0 {
+            let deadline = inbox.deadline();
+            if inbox.scheduled.is_none_or(|at| deadline < at) {
+                if let Some(at) = inbox.scheduled.replace(deadline) {
+                    self.schedule.remove(&(at, address));
+                }
+                self.schedule.insert((deadline, address));
+            }
+        }
+        let old = std::mem::replace(&mut inbox.charged, cost);
+        self.recharge(old, cost);
         Some(result)
+    }
+
+    /// When [`OwnedPulls::take_due`] may next return an inbox.
+    pub(crate) fn deadline(&self) -> Option<Duration> {
+        self.schedule.first().map(|(at, _)| *at)
+    }
+
+    /// Takes an inbox with open requests that was scheduled for `now` or earlier. The caller must
+    /// [change](OwnedPulls::change) the inbox, which schedules the inbox again, or remove it.
+    pub(crate) fn take_due(&mut self, now: Duration) -> Option<&PullInbox> {
+        let interval = self.lookup_interval();
+        while self.deadline()? <= now {
+            let (_, address) = self.schedule.pop_first()?;
+            let inbox = self.inboxes.get_mut(&address)?;
+            inbox.scheduled = None;
+            inbox.lookup_interval = interval;
+            if inbox.charged.requests > 0 {
+                return self.inboxes.get(&address).map(Box::as_ref);
+            }
+        }
+        None
+    }
+
+    /// The interval at which the account's lookups stay within [`STEPS_PER_INTERVAL`].
+    fn lookup_interval(&self) -> Duration {
+        if self.lookup_steps.is_zero() {
+            return RECEIVERS_INTERVAL;
+        }
+        let steps = self.lookup_steps.bytes() + self.lookup_steps.others();
+        RECEIVERS_INTERVAL * u32::try_from(steps.div_ceil(STEPS_PER_INTERVAL)).unwrap_or(u32::MAX)
     }
 
     /// The inboxes that have open requests.
     pub(crate) fn open(&self) -> impl Iterator<Item = &PullInbox> {
-        self.inboxes.values().filter(|inbox| inbox.owner.open_requests() > 0)
+        self.inboxes.values().map(Box::as_ref).filter(|inbox| inbox.owner.open_requests() > 0)
     }
 }
 
 impl PullInbox {
+    fn cost(&self) -> Cost {
+        let Receivers { leaders, links, steps, .. } = &self.receivers;
+        let requests = self.owner.open_requests();
+        let receivers = (leaders.capacity() + links.capacity()) * size_of::<Weak<Subscription>>();
+        let bytes = size_of::<PullInbox>() + ENTRY_BYTES + receivers + self.owner.heap_bytes();
+        let steps = STEPS_PER_INBOX + steps + requests * STEPS_PER_REQUEST;
+        Cost { requests, bytes, steps: if requests == 0 { 0 } else { steps } }
+    }
+
     /// When the owner is due, or the next lookup of the receivers.
     pub(crate) fn deadline(&self) -> Duration {
         self.owner.deadline().map_or(self.lookup_due, |due| due.min(self.lookup_due))
@@ -116,9 +262,9 @@ impl PullInbox {
         }
         self.receivers = receivers;
 
-        // All inboxes of a connection are due together, so that one timer serves them.
+        // The inboxes of a connection are due at the same ticks, so that one timer serves many.
         let late_nanos = now.as_nanos() % RECEIVERS_INTERVAL.as_nanos();
-        self.lookup_due = now + RECEIVERS_INTERVAL - Duration::from_nanos(late_nanos as u64);
+        self.lookup_due = now + self.lookup_interval - Duration::from_nanos(late_nanos as u64);
     }
 }
 
@@ -126,8 +272,8 @@ impl Receivers {
     /// Looks up the receivers of a request in `account`, also behind one service import.
     pub(crate) fn of(account: &Account, subject: &[u8]) -> Receivers {
         let mut receivers = Receivers::default();
-        receivers.collect(account, subject, true);
-        receivers
+        let (steps, ()) = steps::of(|| receivers.collect(account, subject, true));
+        Receivers { steps, ..receivers }
     }
 
     fn collect(&mut self, account: &Account, subject: &[u8], follows_imports: bool) {
@@ -172,5 +318,56 @@ impl Receivers {
         } else {
             None
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::account::AccountLimits;
+    use jetstream::consumer::PublishedPull;
+
+    const SUBJECT: &[u8] = b"$JS.API.CONSUMER.MSG.NEXT.S.c";
+
+    /// A connection with one open request on each of its subscriptions.
+    fn connection(account: &Account, subscriptions: usize) -> OwnedPulls {
+        let mut pulls = OwnedPulls::new();
+        for _ in 0..subscriptions {
+            let to = Destination::Responses(account.responses(1).clone());
+            let sub = Arc::new(Subscription::new(b"in", None, b"1", to));
+            assert!(pulls.admit(account, &sub, SUBJECT, || PullOwner::new("A", b"in", 0)));
+            let pull = PublishedPull { subject: SUBJECT, reply: b"in", header: b"", body: b"1" };
+            pulls.change(&sub, |inbox, _| inbox.owner.pull(pull, Duration::ZERO));
+        }
+        pulls
+    }
+
+    /// Runs the connection's timer for some intervals, and counts the lookups.
+    fn lookups(pulls: &mut OwnedPulls, intervals: u32) -> usize {
+        let mut count = 0;
+        for now in (0..intervals).map(|n| RECEIVERS_INTERVAL * n) {
+            while let Some(sub) = pulls.take_due(now).map(|it| it.subscription.clone()) {
+                pulls.change(&sub, |inbox, _| inbox.set_receivers(Receivers::default(), now));
+                count += 1;
+            }
+        }
+        count
+    }
+
+    #[test]
+    fn the_connections_of_an_account_share_one_rate_of_lookups() {
+        let account = Account::new("A", AccountLimits::default(), false);
+        let mut large: Vec<_> = (0..20).map(|_| connection(&account, 1_000)).collect();
+        let total: usize = large.iter_mut().map(|pulls| lookups(pulls, 12)).sum();
+        let allowed = 12 * STEPS_PER_INTERVAL as usize / STEPS_PER_INBOX;
+        assert!((allowed / 2..=allowed).contains(&total), "{total} lookups");
+        assert_eq!(lookups(&mut connection(&account, 1), 12), 12, "an ordinary worker");
+
+        for pulls in &mut large {
+            let open: Vec<_> = pulls.open().map(|it| it.subscription.clone()).collect();
+            open.iter().for_each(|sub| pulls.remove(sub));
+            assert_eq!(pulls.deadline(), None);
+        }
+        assert_eq!(account.working_memory.report().used + account.pull_lookup_steps.total(), 0);
     }
 }

@@ -26,6 +26,7 @@ use jetstream::shard::{
     AssetId, ClientId, ConsumerId, Delivery, GroupId, Host, Level, Outgoing, RestoreId, SnapshotId,
     StreamId, Target, Watcher,
 };
+use jetstream::working_memory::WorkingMemory;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -373,6 +374,10 @@ impl Host for Driver<'_> {
     fn reaches(&self, account: &str, subject: &[u8]) -> bool {
         self.has_interest(account, subject)
             && !self.is_behind_suspect_links(account, subject, |_| true)
+    }
+
+    fn working_memory(&self, account: &str) -> Option<Arc<WorkingMemory>> {
+        Some(self.publisher.server().account(account)?.working_memory.clone())
     }
 
     fn imports_service_of(&self, importer: &str, exporter: &str) -> bool {

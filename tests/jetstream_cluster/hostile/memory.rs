@@ -3,7 +3,8 @@
 //! The oracle has two parts. The account's meter must stop at its limit, and the allocator must have
 //! grown by about what the meter shows, so that no large part of the memory escapes the meter.
 
-use crate::harness::{Client, Cluster, Layout, error_code, eventually};
+use crate::across_links::single_leaf;
+use crate::harness::{Client, Cluster, Layout, Port, error_code, eventually};
 use serde_json::{Value, json};
 use support::Server;
 
@@ -160,6 +161,50 @@ fn waiting_pulls_stop_at_the_limit() {
         0 => Ok(()),
         bytes => Err(bytes.to_string()),
     });
+}
+
+/// Twenty silent connections held 248 MB in requests that no consumer had.
+#[test]
+fn owned_pulls_stop_at_the_limit() {
+    const SUBJECT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
+    let padding = "p".repeat(400);
+    for (subscriptions, requests) in [(1_000, 1), (10, 100)] {
+        // Only a server that can have links owns pull requests.
+        let port = Port::reserve();
+        let extra = format!("leafnodes {{ listen: \"{}\" }}", port.address);
+        let server =
+            single_leaf("S", Some(&format!("max_working_memory: {LIMIT}")), ACCOUNTS, extra);
+        let mut receiver = server.client(0);
+        receiver.subscribe(SUBJECT);
+        let mut tenants: Vec<_> = (0..20).map(|_| server.client(0)).collect();
+        for (n, tenant) in tenants.iter_mut().enumerate() {
+            (0..subscriptions).for_each(|sub| tenant.send_subscription(&format!("in.{n}.{sub}")));
+            tenant.flush();
+        }
+        let before = allocated(&server[0]);
+
+        let mut unowned = 0;
+        for (n, tenant) in tenants.iter_mut().enumerate() {
+            for request in 0..subscriptions * requests {
+                let reply = format!("in.{n}.{}", request / requests);
+                tenant.send(SUBJECT, &reply, &[("Padding", &padding)], b"1");
+            }
+            for _ in 0..subscriptions * requests {
+                unowned += usize::from(!receiver.next_message().header.contains("Nats-Pull-Owner"));
+            }
+        }
+        assert!(unowned > 0, "all requests have an owner");
+        assert_bounded(&server[0], "owned_pulls", READERS_SHARE, before);
+
+        let mut worker = server.client(0);
+        worker.pull("S", "c", json!({ "batch": 1 }));
+        assert!(receiver.next_message().header.contains("Nats-Pull-Owner"), "an ordinary worker");
+        drop(tenants);
+        eventually("an empty meter", || match metered(&server[0], "A", "owned_pulls") {
+            0 => Ok(()),
+            bytes => Err(bytes.to_string()),
+        });
+    }
 }
 
 #[test]

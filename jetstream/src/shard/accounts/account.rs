@@ -118,7 +118,7 @@ impl Accounts {
         let name = &spec.name;
         let settings = &self.settings;
         let enabled = spec.limits.is_some();
-        let counters = self.catalog.counters(name);
+        let counters = self.catalog.counters(name, &out.working_memory(name).unwrap_or_default());
         let account = self.by_name.entry(name.clone()).or_insert_with(|| Account {
             usage: Arc::default(),
             limits: Arc::default(),

@@ -148,9 +148,14 @@ impl Catalog {
         self.assignments.lock().config(account, name).is_some()
     }
 
-    /// The counters of an account.
-    pub(crate) fn counters(&self, account: &str) -> Arc<AccountCounters> {
-        shared(&self.counters, account, AccountCounters::default)
+    /// The counters of an account. New counters use the meter `memory`.
+    pub(crate) fn counters(
+        &self,
+        account: &str,
+        memory: &Arc<WorkingMemory>,
+    ) -> Arc<AccountCounters> {
+        let new = || AccountCounters { memory: memory.clone(), ..AccountCounters::default() };
+        shared(&self.counters, account, new)
     }
 
     /// Runs `remove`, which removes the directories of an account, unless the account has a stream
